@@ -9,6 +9,7 @@ import msgspec
 
 from weft.cost import LinkSpeed
 from weft.moved import forward_names
+from weft.utils.arithmetic import ceil_div
 from weft.utils.urls import is_url
 
 
@@ -265,7 +266,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """Return the number of global batches in an epoch, including a short last batch."""
         if self.sampling is not None and self.sampling.epoch_steps:
             return self.sampling.epoch_steps[0]
-        return -(-num_examples // self.batch)
+        return ceil_div(num_examples, self.batch)
 
     def epoch_lengths(self, num_examples: int | None) -> Sampling:
         """Return the planned lengths of the epochs, with or without a sampler."""

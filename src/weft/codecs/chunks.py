@@ -14,6 +14,7 @@ from torch import Tensor
 
 from weft.codecs.base import GatheredCodec
 from weft.codecs.quantize import MIN_ELEMENTS_PER_SCALE, MatrixLayout, Sign
+from weft.utils.arithmetic import ceil_div
 
 TILE_ROWS = 128  # with this many rows, column scales cost an eighth of a bit per element
 
@@ -73,7 +74,7 @@ def _tiled_chunks(whole: Sign, world: int) -> list[Chunk]:
     for codec in codecs:
         codec.tables = []
         codec.numel = 0
-    share = -(-whole.numel // world)
+    share = ceil_div(whole.numel, world)
     min_width = max(MIN_ELEMENTS_PER_SCALE, math.isqrt(share), share // TILE_ROWS)
     assigned = 0
     for table in whole.tables:

@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from weft.codecs.sparsify import Array, TopK, num_kept
+from weft.utils.arithmetic import ceil_div
 
 LLOYD_ITERATIONS = 4
 LLOYD_SAMPLE = 1 << 16
@@ -35,8 +36,8 @@ class LowBitTopK(TopK):
         k, low_bits = self._shape(numel)
         return [
             (4 << self.bits - 1) if k else 0,
-            (self.bits + low_bits) * -(-k // 8),
-            -(-(k + (numel >> low_bits)) // 8),
+            (self.bits + low_bits) * ceil_div(k, 8),
+            ceil_div(k + (numel >> low_bits), 8),
         ]
 
     def _pack(self, x: Tensor, chosen: Tensor, large: Tensor) -> tuple[Tensor, Tensor]:

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Segments, piece_numel, suits_numpy
+from weft.utils.arithmetic import ceil_div
 
 MIN_ELEMENTS_PER_SCALE = 32  # minimum number of elements per 16-bit scale, which then costs half a bit per element
 BITS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -34,10 +35,10 @@ class Blocks(GatheredCodec):
         self.bits = bits
 
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
-        return 4 * self.num_blocks(numel) + -(-numel * self.bits // 8)
+        return 4 * self.num_blocks(numel) + ceil_div(numel * self.bits, 8)
 
     def num_blocks(self, numel: int) -> int:
-        return -(-numel // self.block)
+        return ceil_div(numel, self.block)
 
     def parts(self, payload: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return views of the payload's float32 scales (num_blocks,) and uint8 codes."""
@@ -64,7 +65,7 @@ class Blocks(GatheredCodec):
         return self._scratch.temporary("work", min(len(x), max(piece_numel(x), self.block)), x)
 
     def codes_of(self, codes: Tensor, values: slice) -> Tensor:
-        return codes[values.start * self.bits // 8 : -(-values.stop * self.bits // 8)]
+        return codes[values.start * self.bits // 8 : ceil_div(values.stop * self.bits, 8)]
 
     def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         payload = self.payload(x)
@@ -158,7 +159,7 @@ class RoundingNoise:
 
     def add_to(self, buffer: Tensor, work: Tensor) -> None:
         if buffer.is_cpu:
-            samples = self.bits.random_raw(-(-buffer.numel() // 4)).view(np.int16)[: buffer.numel()]
+            samples = self.bits.random_raw(ceil_div(buffer.numel(), 4)).view(np.int16)[: buffer.numel()]
             buffer.add_(work.copy_(torch.from_numpy(samples).view(buffer.shape)), alpha=2.0**-16)
         else:
             buffer.add_(work.uniform_(-0.5, 0.5, generator=self.generator))
@@ -250,7 +251,7 @@ class SignedMatrix(NamedTuple):
             yield (
                 slice(start, stop),
                 self.values[start:stop],
-                self.codes[start * columns // 8 : -(-stop * columns // 8)],
+                self.codes[start * columns // 8 : ceil_div(stop * columns, 8)],
             )
 
 
@@ -279,7 +280,7 @@ class Sign(GatheredCodec):
     def nbytes(self, numel: int, itemsize: int = 4) -> int:
         if numel != self.numel:
             raise ValueError(f"The sign codec was built for {self.numel} elements, but got {numel}.")
-        return sum(2 * (t.row_factors + t.column_factors) + -(-t.numel // 8) for t in self.tables)
+        return sum(2 * (t.row_factors + t.column_factors) + ceil_div(t.numel, 8) for t in self.tables)
 
     def _split(self, payload: Tensor, x: Tensor) -> tuple[Tensor, Tensor]:
         """Return views of the payload's bfloat16 scales and sign bits."""

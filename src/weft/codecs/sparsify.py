@@ -17,6 +17,7 @@ from torch import Tensor
 from weft.codecs.base import Codec, CodecKeys, GatheredCodec, Scratch, suits_numpy
 from weft.codecs.momentum import RunningMomentum
 from weft.codecs.spec import warmup_value
+from weft.utils.arithmetic import ceil_div
 
 BLOCK = 1 << 16  # an offset within a block fits in 16 bits
 PIECE = 1 << 17  # elements per chunk, sized so that a chunk and its masks stay in the cache
@@ -89,8 +90,8 @@ class TopK(Sparsifier, GatheredCodec):
         """Return the size in bytes of each payload section: values (padded), per-block counts, scale and offsets."""
         k = num_kept(self.ratio, numel)
         return [
-            -(-k * (itemsize if self.full else 2) // 4) * 4,
-            4 * -(-numel // BLOCK),
+            ceil_div(k * (itemsize if self.full else 2), 4) * 4,
+            4 * ceil_div(numel, BLOCK),
             4 if k > 0 and not self.full else 0,
             2 * k,
         ]
@@ -341,14 +342,14 @@ class RandomBlocks(Sparsifier):
         return self._num_chosen(numel) * self.block * itemsize
 
     def _num_chosen(self, numel: int) -> int:
-        return num_kept(self.ratio, -(-numel // self.block))
+        return num_kept(self.ratio, ceil_div(numel, self.block))
 
     def _chosen(self, numel: int, keys: CodecKeys) -> Indices:
-        total = -(-numel // self.block)
+        total = ceil_div(numel, self.block)
         m = self._num_chosen(numel)
         if not m:
             return np.empty(0, np.int64)
-        cycle = -(-total // m)
+        cycle = ceil_div(total, m)
         cache_key = (total, keys.seed, keys.number // cycle, cycle)
         if self._order is None or self._order[0] != cache_key:
             self._order = cache_key, keys.shared(cycle).permutation(total)

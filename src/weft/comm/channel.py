@@ -29,6 +29,7 @@ from weft.comm.grace_period import GRACE, TICK_S
 from weft.comm.link import Link, timeout_error
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.errors import CommError
+from weft.utils.arithmetic import ceil_div
 
 ALIGN = 64
 MAX_QUEUED = 1024  # maximum number of unsent messages
@@ -293,4 +294,4 @@ def unpack_message(flat: torch.Tensor) -> tuple[Tag, Message]:
 
 
 def aligned(at: int) -> int:
-    return -(-at // ALIGN) * ALIGN
+    return ceil_div(at, ALIGN) * ALIGN

@@ -21,6 +21,7 @@ from weft.comm.framing import Head, Meta, decode_meta
 from weft.comm.link import DEADLINE_S, FinishExchange, Op, RoutingLink, Traffic, check_op, piece_slices
 from weft.cost import AUTO, COLLECTIVES, LinkSpeed, choose, choose_broadcast
 from weft.errors import CommError, Mismatch
+from weft.utils.arithmetic import ceil_div
 
 if TYPE_CHECKING:
     import torch
@@ -271,7 +272,7 @@ class RingLink(RoutingLink):
     def all_reduce_in_stages(self, flat: Tensor) -> Iterator[None]:
         """Let each rank sum one chunk in rank order, and send it to all others. This takes three stages."""
         # The last chunks overlap so that all have one length. Their common elements get identical sums.
-        length = -(-len(flat) // self.world)
+        length = ceil_div(len(flat), self.world)
         chunks = [flat.narrow(0, min(k * length, len(flat) - length), length) for k in range(self.world)]
         mine = chunks[self.rank]
         receive = self.start_exchange("all_reduce", chunks)

@@ -40,6 +40,7 @@ from weft.data.tables.layout import TableFormat, TableOptions, lines_before, ope
 from weft.data.tables.records import MAX_LINE_BYTES, NEWLINE, RecordSpan, check_length, pieces, record_ends
 from weft.errors import ConfigError, DataError
 from weft.storage.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
+from weft.utils.arithmetic import ceil_div
 from weft.utils.name_lists import counted
 
 
@@ -709,7 +710,7 @@ def _parquet_errors(where: str) -> Iterator[None]:
 
 def _equal_parts(records: int, largest: int) -> list[int]:
     """Return the sizes of the fewest nearly equal parts that hold ``records`` records, at most ``largest`` each."""
-    parts = -(-records // largest)
+    parts = ceil_div(records, largest)
     return [records * (k + 1) // parts - records * k // parts for k in range(parts)]
 
 

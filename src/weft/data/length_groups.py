@@ -15,6 +15,7 @@ from typing import NamedTuple
 import numpy as np
 
 from weft.data.partition import Indices
+from weft.utils.arithmetic import ceil_div
 
 POOL_RANKS = 16  # each rank measures all examples of its pool, so this bounds its work at any world size
 MAX_CUTS = 128  # the most positions at which ``cheapest_groups`` considers a cut
@@ -99,7 +100,7 @@ def cheapest_groups(descending: Indices, limits: Limits) -> list[int]:
     longest = descending[starts, None]
     tokens = min(limits.tokens or math.inf, math.ceil(total / limits.fewest) * int(descending[0]))
     examples = cuts - starts[:, None]  # (start, end)
-    counts = -(-examples // np.maximum(1, int(tokens) // longest))
+    counts = ceil_div(examples, np.maximum(1, int(tokens) // longest))
     costs = examples * longest + counts * limits.overhead
 
     best = np.zeros(len(cuts))  # the cost of all examples before each cut
@@ -140,4 +141,4 @@ def equal_sizes(total: int, count: int) -> list[int]:
 
 
 def round_up(value: int, multiple: int) -> int:
-    return -(-value // multiple) * multiple
+    return ceil_div(value, multiple) * multiple

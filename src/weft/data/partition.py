@@ -20,6 +20,7 @@ import numpy.typing as npt
 from weft.data.seeding import keyed
 from weft.errors import ConfigError, DataError, UnknownName
 from weft.settings.options import construct
+from weft.utils.arithmetic import ceil_div
 from weft.utils.name_lists import counted
 
 Indices = npt.NDArray[np.int64]
@@ -282,8 +283,8 @@ class Pathological(Partitioner):
         if shards * self.labels < len(sizes):
             raise DataError(
                 f"The data has {len(sizes)} distinct labels, which do not fit on {counted(shards, 'shard')} "
-                f"when labels={self.labels} limits the labels per shard. Use labels={-(-len(sizes) // shards)}, or at "
-                f"least {-(-len(sizes) // self.labels)} shards."
+                f"when labels={self.labels} limits the labels per shard. Use labels={ceil_div(len(sizes), shards)}, or "
+                f"at least {ceil_div(len(sizes), self.labels)} shards."
             )
         num_pieces = np.ones_like(sizes)  # per label
         for _ in range(min(shards * self.labels, len(groups)) - len(sizes)):

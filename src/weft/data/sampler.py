@@ -18,6 +18,7 @@ from weft.data.computed_order import ComputedOrder
 from weft.data.partition import Indices, Partitioner, Random, Shuffle, check_shards, position_in_group
 from weft.data.seeding import keyed
 from weft.errors import ConfigError, DataError
+from weft.utils.arithmetic import ceil_div
 
 SLOT_SHIFT = 40  # the bits of an example's index
 MAX_STORED_EXAMPLES = 10_000_000  # a longer order is computed; checkpoints depend on this value
@@ -62,7 +63,7 @@ class ResumableSampler:
     @property
     def steps_per_epoch(self) -> int:
         """The number of global batches in an epoch at the current batch size."""
-        return -(-self.num_examples // self.batch)
+        return ceil_div(self.num_examples, self.batch)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the sampler's position as a JSON-serializable dict, which is the same on every rank.

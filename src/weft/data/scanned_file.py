@@ -8,6 +8,7 @@ import zlib
 from typing import BinaryIO
 
 from weft.data.remote import BlockFile, file_size
+from weft.utils.arithmetic import ceil_div
 
 
 class ScannedFile(BlockFile):
@@ -37,7 +38,7 @@ class ScannedFile(BlockFile):
 
     def checksums(self) -> str:
         """Return the checksums of all blocks, after reading those that the scan has skipped."""
-        numbers = range(-(-self.size // self.block_bytes))
+        numbers = range(ceil_div(self.size, self.block_bytes))
         for number in numbers:
             if number not in self._checksums:
                 self._load(number)

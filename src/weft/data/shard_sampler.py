@@ -21,6 +21,7 @@ from weft.data.seeding import keyed
 from weft.data.shards import GROUP, Index
 from weft.data.unpacked import windows
 from weft.errors import ConfigError, DataError
+from weft.utils.arithmetic import ceil_div
 from weft.utils.name_lists import counted
 
 
@@ -226,7 +227,7 @@ def check_enough_shards(index: Index, world: int) -> None:
     raise DataError(
         f"{world} workers cannot share {counted(shards, 'shard')}, because each worker needs a shard of its "
         f"own. The data is in {counted(files, 'non-empty file')}, with split={index.split}. Use at most "
-        f"{counted(shards, 'worker')}, or create more shards with Shards(..., split={-(-world // files)}) or "
+        f"{counted(shards, 'worker')}, or create more shards with Shards(..., split={ceil_div(world, files)}) or "
         "higher. Parquet files may also need smaller row groups."
     )
 

@@ -9,6 +9,8 @@ import numpy as np
 from torch import Tensor
 from torch.utils.data import TensorDataset
 
+from weft.utils.arithmetic import ceil_div
+
 MIN_ELEMENTS = 8  # minimum elements per example; smaller inputs may be equal by chance
 MOST_BYTES = 64 << 20  # maximum bytes compared per dataset, which takes up to 0.5 s
 
@@ -23,7 +25,7 @@ def count_leaked(train: Any, test: Any) -> int:
     inputs = [dataset.tensors[0] for dataset in (train, test) if type(dataset) is TensorDataset]
     if len(inputs) < 2 or any(not t.is_floating_point() or t[0].numel() < MIN_ELEMENTS for t in inputs):
         return 0
-    trained, tested = (rows(t[:: -(-t.nbytes // MOST_BYTES)]) for t in inputs)
+    trained, tested = (rows(t[:: ceil_div(t.nbytes, MOST_BYTES)]) for t in inputs)
     held_out = [row for row in tested if row is not None]
     leaked = set(held_out).intersection(trained)
     return sum(row in leaked for row in held_out)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 
+from weft.utils.arithmetic import ceil_div
+
 
 def place_workers(slots: Sequence[int], workers: int) -> list[int]:
     """Return the agent of each worker. Agents get consecutive ranks, and are filled as evenly as ``slots`` allows."""
@@ -22,7 +24,7 @@ def place_servers(has_workers: Sequence[bool], servers: int, replicas: int) -> l
     for count in range(has_workers.count(False) or len(hosts), len(hosts) + 1):
         if not shares_hosts(in_turn := [hosts[server % count] for server in range(servers)], replicas):
             return in_turn
-        rounds = -(-servers // count)
+        rounds = ceil_div(servers, count)
         if servers // rounds >= replicas:
             break
     return [host for turn in range(rounds) for host in hosts[: (servers + rounds - 1 - turn) // rounds]]

@@ -24,6 +24,7 @@ from weft.codecs.quantize import Blocks, Int8, MatrixLayout, Qsgd, Sign
 from weft.codecs.sparsify import BLOCK, Array, Indices, TopK, num_kept, scaled
 from weft.errors import ConfigError
 from weft.internals.integrations import FUSED_KERNELS
+from weft.utils.arithmetic import ceil_div
 from weft.utils.manual_pages import with_page
 
 SWITCH = "WEFT_FUSED_CODECS"
@@ -136,7 +137,7 @@ class FusedSign(Sign):
             start = row * t.columns
             stop = min(row + step, t.rows) * t.columns
             scales = slice(row if t.row_factors > 1 else 0, None)
-            yield slice(t.start + start, t.start + stop), scales, slice(start // 8, -(-stop // 8))
+            yield slice(t.start + start, t.start + stop), scales, slice(start // 8, ceil_div(stop, 8))
 
     def _encode(self, x: Tensor, plus: Tensor | None, keys: CodecKeys) -> Tensor:
         if not (kernels := kernels_for(x, plus, whole_numel=self.whole_numel)):

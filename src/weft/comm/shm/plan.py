@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from weft.comm.shm.arrays import BLOCK, Array, Combine, arrays_of, name_of
 from weft.comm.shm.region import ARRIVED, HOME_SLOT, LINE, SCRATCH, SIGNATURE, SLOT, Region, align
+from weft.utils.arithmetic import ceil_div
 
 if TYPE_CHECKING:
     import torch
@@ -288,7 +289,7 @@ def _chunk_blocks(views: list[Array], rank: int, dtype: torch.dtype, op: str) ->
     numel = len(views[0])
     world = len(views)
     per_line = LINE // dtype.itemsize
-    lines = -(-numel // per_line)
+    lines = ceil_div(numel, per_line)
     step = BLOCK // dtype.itemsize
     first, last = (min(numel, lines * r // world * per_line) for r in (rank, rank + 1))
     arrays = arrays_of(dtype)

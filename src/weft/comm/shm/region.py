@@ -13,6 +13,7 @@ import sys
 
 from weft.errors import ConfigError
 from weft.machine.resource_limits import memory_left, usable_cores
+from weft.utils.arithmetic import ceil_div
 
 LINE = 64  # cache line size; no two processes write to the same line
 PAGE = mmap.PAGESIZE
@@ -128,4 +129,4 @@ class Region:
 
 
 def align(nbytes: int, to: int) -> int:
-    return -(-nbytes // to) * to
+    return ceil_div(nbytes, to) * to

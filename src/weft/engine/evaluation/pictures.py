@@ -13,6 +13,7 @@ from weft.engine.context import Context
 from weft.engine.evaluation.metrics import evaluating
 from weft.errors import TaskError
 from weft.task import Task
+from weft.utils.arithmetic import ceil_div
 
 MAX_SIDE = 256  # pixels per side; larger pictures are subsampled
 
@@ -39,7 +40,7 @@ def picture_of(task: Task, model: nn.Module) -> str:
             f"{type(task).__name__}.picture returned {got}. Return a tensor of shape (height, width) for grayscale or "
             "(height, width, 3) for color, with values from 0 to 1."
         )
-    step = -(-max(image.shape[:2]) // MAX_SIDE)
+    step = ceil_div(max(image.shape[:2]), MAX_SIDE)
     pixels = image[::step, ::step].detach().cpu().float().nan_to_num().clamp(0, 1).mul(255).round().to(torch.uint8)
     return base64.b64encode(png(pixels)).decode()
 

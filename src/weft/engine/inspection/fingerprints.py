@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from weft.comm.collectives import as_bytes
 from weft.engine.inspection.object_parts import COLLECTIONS, PLAIN, children_of
+from weft.utils.arithmetic import ceil_div
 from weft.utils.digests import hex_digest
 from weft.utils.run_origin import Sample
 
@@ -105,9 +106,9 @@ def sampled(array: Any) -> Any:
     slices = []
     for axis, size in enumerate(array.shape):
         count = round(remaining ** (1 / (array.ndim - axis)))
-        step = -(-size // max(1, count))
+        step = ceil_div(size, max(1, count))
         slices.append(slice(None, None, step))
-        remaining = max(1, remaining // -(-size // step))
+        remaining = max(1, remaining // ceil_div(size, step))
     return array[tuple(slices)]
 
 

@@ -10,6 +10,7 @@ from weft.data.shards import Index
 from weft.engine.facts import DataCost, SavedModel
 from weft.engine.pattern import Pattern
 from weft.task import Task
+from weft.utils.arithmetic import ceil_div
 from weft.utils.run_origin import ProbeResults
 
 
@@ -35,7 +36,7 @@ class RequestedRun:
 
     @property
     def local_batch(self) -> int:
-        return -(-self.config.batch // self.num_local_batches)
+        return ceil_div(self.config.batch, self.num_local_batches)
 
     @property
     def is_compiled(self) -> bool:

@@ -24,6 +24,7 @@ from weft.engine.preflight.data import Data
 from weft.engine.preflight.request import RequestedRun
 from weft.engine.step_options import validation_batch_size
 from weft.task import Task
+from weft.utils.arithmetic import ceil_div
 
 LoadBatch = Callable[[Indices], Any]  # builds the batch with the given examples
 
@@ -45,7 +46,7 @@ class BatchLimits(NamedTuple):
         config = run.config
         workload = run.pattern.workload
         microbatches = workload.planned_microbatches(Abridgement.of(model).param_bytes, config)
-        microbatch = -(-config.batch // (run.num_local_batches * microbatches))
+        microbatch = ceil_div(config.batch, run.num_local_batches * microbatches)
 
         may_grow = config.balance == "auto" or (workload.chooses_microbatches(config.workers) and run.local_batch > 1)
         train = max(2, config.batch) if microbatch > 1 or may_grow or has_batch_norm(model) else 1

@@ -25,6 +25,7 @@ from weft.engine.step_options import EVAL_BATCH_FACTOR
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.task import Task
 from weft.task_support.progress import read_fields
+from weft.utils.arithmetic import ceil_div
 from weft.utils.status import report_status
 from weft.utils.tracebacks import one_line
 
@@ -87,7 +88,7 @@ class TrialSet:
         examples = np.arange(self.num_evaluated, end)
         batch_size = min(batch_size, self.largest_batch)
         # Batches of nearly equal sizes avoid a last one with a single example, which a task may squeeze.
-        for indices in np.array_split(examples, -(-len(examples) // batch_size)) if len(examples) else []:
+        for indices in np.array_split(examples, ceil_div(len(examples), batch_size)) if len(examples) else []:
             self._evaluate(indices, self.totals)
         self.num_evaluated = end
 

@@ -29,6 +29,7 @@ from weft.engine.training.replica import Replica
 from weft.engine.update import ClipNorm, Dense, Entry, Update, norm
 from weft.errors import TaskError
 from weft.patterns.allreduce.pattern import CACHE_LINE_BYTES
+from weft.utils.arithmetic import ceil_div
 
 BLOCK = 64 << 10  # elements summed at a time, small enough to stay in the cache
 
@@ -96,7 +97,7 @@ class SharedBuffers(FlatBuffers):
         numel = 0
         for name, p in params.items():
             self.starts[name] = numel
-            numel += -(-p.numel() // per_line) * per_line
+            numel += ceil_div(p.numel(), per_line) * per_line
         local_grads = flat_buffer(link, numel, first.dtype, first.device)
         self.buffers = [local_grads]
         self.all_grads = link.views(local_grads)

@@ -15,6 +15,7 @@ from torch import Tensor
 from weft.errors import WeftError
 from weft.machine.linux import extend_file
 from weft.patterns.federated.pattern import IN_MEMORY_BYTES
+from weft.utils.arithmetic import ceil_div
 
 CHUNK_BYTES = 64 << 20  # the file grows in chunks of this size
 ALIGNED = 64  # the byte alignment of tensors in the file
@@ -32,7 +33,7 @@ class ClientState:
     def __init__(self, like: Mapping[str, Tensor], in_memory: int = IN_MEMORY_BYTES) -> None:
         self.names = list(like)
         self.like = list(like.values())
-        self.nbytes = sum(-(-t.nbytes // ALIGNED) * ALIGNED for t in self.like)
+        self.nbytes = sum(ceil_div(t.nbytes, ALIGNED) * ALIGNED for t in self.like)
         self._by_client: dict[int, list[Tensor]] = {}
         self._free_bytes = in_memory
         self._free = list[memoryview]()
@@ -76,12 +77,12 @@ class ClientState:
                 else torch.empty(0, dtype=torch.uint8)
             )
             tensors.append(data.view(like.dtype).view(like.shape))
-            at += -(-like.nbytes // ALIGNED) * ALIGNED
+            at += ceil_div(like.nbytes, ALIGNED) * ALIGNED
         return tensors
 
     def _grow(self) -> None:
         clients = max(1, CHUNK_BYTES // self.nbytes)
-        size = -(-clients * self.nbytes // mmap.ALLOCATIONGRANULARITY) * mmap.ALLOCATIONGRANULARITY
+        size = ceil_div(clients * self.nbytes, mmap.ALLOCATIONGRANULARITY) * mmap.ALLOCATIONGRANULARITY
         self._file = self._file or tempfile.TemporaryFile(prefix="weft-clients-")  # noqa: SIM115  # stays open
         begin = os.fstat(self._file.fileno()).st_size
         try:

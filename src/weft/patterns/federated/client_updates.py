@@ -11,6 +11,7 @@ from torch import Tensor
 
 from weft.engine.gradients.flat_buffers import all_finite
 from weft.task_support.logged_values import LoggedSums
+from weft.utils.arithmetic import ceil_div
 
 ALIGNED = 16  # in elements, so that parameters in a shared buffer start at a cache line
 
@@ -63,7 +64,7 @@ def stacked_zeros(tensors: Sequence[Tensor], rows: int, separate: bool) -> tuple
     views = dict[int, Tensor]()
     for places in together.values():
         sizes = [tensors[place].numel() for place in places]
-        room = sizes if separate else [-(-size // ALIGNED) * ALIGNED for size in sizes]
+        room = sizes if separate else [ceil_div(size, ALIGNED) * ALIGNED for size in sizes]
         buffers.append(tensors[places[0]].new_zeros(rows, sum(room)))
         for place, size, part in zip(places, sizes, buffers[-1].split(room, 1), strict=True):
             views[place] = part[:, :size].view(rows, *tensors[place].shape)

@@ -61,6 +61,7 @@ from weft.patterns.federated.rounds import client_traffic, mean_stragglers
 from weft.patterns.federated.settings import DEFAULT_CLIENTS, PRIVATE_EPOCHS, ROUNDS, FederatedOptions
 from weft.patterns.federated.worst_clients import describe_worst, ranking_metric
 from weft.plan import LinkPlan
+from weft.utils.arithmetic import ceil_div
 from weft.utils.name_lists import counted
 
 if TYPE_CHECKING:
@@ -337,7 +338,7 @@ class FederatedCosts(CostModel[Federated]):
         stacked = (
             1
             if pattern.why_sequential(facts, pattern.rounds or MIN_VECTORIZED_CLIENTS)
-            else -(-pattern.max_stacked_clients(facts) // workers)
+            else ceil_div(pattern.max_stacked_clients(facts), workers)
         )
         client_bytes = 2 * trained if stacked > 1 else trained
         activations = (
@@ -353,10 +354,10 @@ class FederatedCosts(CostModel[Federated]):
         }
         if pattern.combine.robust:
             result["client updates"] = 3 * trained * pattern.clients_per_round(num_clients(facts))
-        clients_per_worker = -(-num_clients(facts) // workers)
+        clients_per_worker = ceil_div(num_clients(facts), workers)
         if pattern.buffer:  # model versions that stale clients still need
             concurrency = pattern.concurrency(num_clients(facts))
-            result["versions"] = trained * min(concurrency, 3 * -(-concurrency // pattern.buffer))
+            result["versions"] = trained * min(concurrency, 3 * ceil_div(concurrency, pattern.buffer))
         if pattern.corrects_drift:
             result["corrections"] = trained * (3 + 2 * stacked) + min(trained * clients_per_worker, IN_MEMORY_BYTES)
         if pattern.uses_error_feedback:

@@ -16,6 +16,7 @@ from weft.patterns.federated.rounds import iter_rounds, mean_stragglers, steps_i
 from weft.patterns.federated.settings import FederatedOptions
 from weft.privacy.ledger import Ledger
 from weft.storage.run_folder import LEDGER
+from weft.utils.arithmetic import ceil_div
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import counted
 
@@ -97,7 +98,7 @@ def plan_noise(options: FederatedOptions, facts: Facts, config: Config) -> list[
 
 def example_rate(examples: int, batch: int) -> float:
     """Return the probability with which an example is in a DP-SGD batch: one over the batches per epoch."""
-    return 1 / -(-examples // batch)
+    return 1 / ceil_div(examples, batch)
 
 
 def guarantee(options: FederatedOptions) -> str:

@@ -14,6 +14,7 @@ from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns.federated.device_simulation import Devices
 from weft.patterns.federated.options import Personal, Server
 from weft.patterns.federated.privacy_options import Privacy, Secure
+from weft.utils.arithmetic import ceil_div
 from weft.utils.fields import option_field
 
 DEFAULT_CLIENTS = 10  # the default number of clients
@@ -309,7 +310,7 @@ class FederatedOptions(Pattern):
 
     def steps_of(self, examples: int, batch: int) -> int:
         """Return the number of steps per round for a client with ``examples`` examples."""
-        return self.local_steps or self.local_epochs * -(-examples // batch)
+        return self.local_steps or self.local_epochs * ceil_div(examples, batch)
 
     def examples_of(self, examples: int, batch: int, steps: int = 0) -> int:
         """Return how many examples a client processes in one round, counting repeats.
@@ -319,7 +320,7 @@ class FederatedOptions(Pattern):
             batch: The batch size.
             steps: The number of steps that the client takes, or 0 for the configured number.
         """
-        passes, more = divmod(steps or self.steps_of(examples, batch), -(-examples // batch))
+        passes, more = divmod(steps or self.steps_of(examples, batch), ceil_div(examples, batch))
         return passes * examples + more * batch
 
     @property

@@ -15,6 +15,7 @@ from weft.engine.step_options import StepOptions
 from weft.errors import ConfigError
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.model_parallel.pattern import Sharded
+from weft.utils.arithmetic import ceil_div
 from weft.utils.fields import option_field
 
 if TYPE_CHECKING:
@@ -110,7 +111,7 @@ class LocalSGDOptions(Pattern):
         total = config.total_steps(facts.data.train_examples)
         period = self.recovery.sync_period(facts, config)
         if self.is_streaming:
-            return -(-(total - self.local_start_step(facts)) // period)
+            return ceil_div(total - self.local_start_step(facts), period)
         asked = [every for every in (config.eval_every, config.save_every or 0) if every]
         count = 0
         step = self.local_start_step(facts)

@@ -52,6 +52,7 @@ from weft.patterns.model_parallel.planning.schedule_choice import (
     pairs_of,
 )
 from weft.plan import LinkPlan
+from weft.utils.arithmetic import ceil_div
 
 
 @dataclass(frozen=True)
@@ -281,7 +282,7 @@ class SplitWorkload(Workload[SplitPattern]):
         if workers == 1:
             return self.pattern.accumulate
         asked = self.pattern.pipelined
-        most = -(-MICROBATCHES_PER_WORKER * workers // asked.chunks)
+        most = ceil_div(MICROBATCHES_PER_WORKER * workers, asked.chunks)
         # The final number depends on the activations of a local batch (see worthwhile_microbatches).
         is_large = param_bytes >= most * config.grain_bytes * asked.chunks
         return asked.microbatches or (most if is_large else 1)

@@ -41,6 +41,7 @@ from weft.patterns.parameter_server.report import staleness_sections
 from weft.patterns.parameter_server.settings import ParameterServerOptions
 from weft.patterns.parameter_server.sharding import Piece, Size
 from weft.plan import LinkPlan
+from weft.utils.arithmetic import ceil_div
 from weft.utils.name_lists import counted
 
 if TYPE_CHECKING:
@@ -262,7 +263,7 @@ class ParameterServer(ParameterServerOptions):
         dense = dense_bytes(facts.model)
         versions = 2 + workers + (3 if self.predicts else 0)
         rows = SHM_ROW_BYTES + self.push_slots * dense // ROW_ROOM if any(p.sparse for p in facts.model.params) else 0
-        return max(self.push_slots * dense, versions * -(-dense // self.servers)) + rows
+        return max(self.push_slots * dense, versions * ceil_div(dense, self.servers)) + rows
 
     @property
     def push_slots(self) -> int:

@@ -24,6 +24,7 @@ from weft.scripts.metrics import direction_of
 from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import ScriptSpec
 from weft.storage.run_folder import RECOVERY, RESULT, RunFolder
+from weft.utils.arithmetic import ceil_div
 from weft.utils.shell_commands import weft_command
 
 OUTPUTS = "outputs"  # the folder in a trial's run folder that holds the script's own files
@@ -101,7 +102,7 @@ def as_measured(event: Event, names: Collection[str]) -> Event | None:
 
 def read_script_trial(events: Iterable[Event], names: Collection[str], folder: RunFolder) -> MeasuredRun:
     trial = read_trial(filter(None, (as_measured(event, names) for event in events)), str(folder.path))
-    size = -(-len(trial.evaluations) // MAX_EVALUATIONS) or 1
+    size = ceil_div(len(trial.evaluations), MAX_EVALUATIONS) or 1
     workers = folder.config().workers
     groups = [trial.evaluations[max(0, end - size) : end] for end in range(len(trial.evaluations), 0, -size)]
     return msgspec.structs.replace(

@@ -40,6 +40,7 @@ from weft.engine.inspection.rng_state import (
 from weft.errors import TaskError
 from weft.task import Task
 from weft.task_support.progress import progress_at, read_fields
+from weft.utils.arithmetic import ceil_div
 
 #: Samplers whose only state is their ``generator``.
 TORCH_SAMPLERS = (BatchSampler, RandomSampler, SequentialSampler, SubsetRandomSampler, WeightedRandomSampler)
@@ -220,7 +221,7 @@ class TaskSampler:
                 length = len(self.sampler)
         except (TypeError, NotImplementedError, OverflowError):
             return None
-        return length if self.yields_batches else -(-length // self.config.batch)
+        return length if self.yields_batches else ceil_div(length, self.config.batch)
 
     @property
     def is_from_torch(self) -> bool:

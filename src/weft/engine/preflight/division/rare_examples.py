@@ -13,6 +13,7 @@ from weft.data.partition import Indices
 from weft.engine.feed.batches import targets_of
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.preflight.trial_batches import LoadBatch, spread_indices
+from weft.utils.arithmetic import ceil_div
 
 MAX_VALUES = 10_000_000  # the most values to scan
 #: Limits on the search in a dataset without targets: batch size and total examples.
@@ -43,7 +44,7 @@ def scan_weight_hints(batch: LoadBatch, examples: int) -> list[tuple[torch.Tenso
     hints_by_batch: list[list[torch.Tensor]] = []
     num_values = 0
     chosen = spread_indices(examples, min(examples, MAX_EXAMPLES))
-    for indices in np.array_split(chosen, -(-len(chosen) // SCAN_BATCH_SIZE)):
+    for indices in np.array_split(chosen, ceil_div(len(chosen), SCAN_BATCH_SIZE)):
         tensors = [t for _, t in tensors_in(batch(indices))]
         of_each = [
             t for t in tensors if t.dim() and len(t) == len(indices) and t.numel() <= MAX_VALUES // SCAN_BATCH_SIZE
@@ -71,7 +72,7 @@ def weight_hints(dataset: Any) -> list[tuple[torch.Tensor, Indices]]:
         if values is None or not is_weight_hint(tensor := torch.as_tensor(values)):
             continue
         count = len(subsets[0] if subsets else tensor)
-        stride = max(1, -(-count * tensor.shape[1:].numel() // MAX_VALUES))
+        stride = max(1, ceil_div(count * tensor.shape[1:].numel(), MAX_VALUES))
         indices = np.arange(0, count, stride)
         rows = indices
         for subset in subsets:

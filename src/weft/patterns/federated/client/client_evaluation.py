@@ -26,6 +26,7 @@ from weft.patterns.federated.client.personalization import PersonalModels
 from weft.patterns.federated.pattern import Federated
 from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.worst_clients import describe_worst, ranking_metric
+from weft.utils.arithmetic import ceil_div
 from weft.utils.manual_pages import with_page
 
 MAX_EVALUATED = 1000  # with more clients, a random sample of this size is evaluated
@@ -84,7 +85,7 @@ class ClientEvaluation:
                     costs = costs.nan_to_num(math.inf)
                 else:  # NaN means that the metric is undefined for the client
                     costs = (-costs if goals[ranked_by] == "max" else costs).nan_to_num(-math.inf)
-                worst = costs.argsort(descending=True)[: -(-len(each) // 10)]
+                worst = costs.argsort(descending=True)[: ceil_div(len(each), 10)]
                 means = each[worst].nanmean(0).tolist()
                 result |= {f"{kind}worst_{name}": mean for name, mean in zip(names, means, strict=True)}
         if self.replica.ctx.rank == 0:
@@ -168,7 +169,7 @@ class ClientEvaluation:
         """Personalize the worker's model for ``client``. Return False if the client has no personal parameters yet."""
         if self.personal is not None:
             return self.personal.load_into_model(client)
-        steps = self.rule.epochs * -(-len(self.clients[client].examples) // self.training.batch)
+        steps = self.rule.epochs * ceil_div(len(self.clients[client].examples), self.training.batch)
         scheduled = RoundRequest(self.replica.step, steps, options_of(self.training.optimizer))
         # Many schedules end at a learning rate of 0, at which fine-tuning would change nothing.
         initial = options_of(self.training.optimizer)

@@ -26,6 +26,7 @@ from weft.patterns.federated.rounds import RoundRequest
 from weft.patterns.federated.server_optimizer import set_options
 from weft.task import Parameters, Task
 from weft.task_support.logged_values import LoggedSums, TaskLog
+from weft.utils.arithmetic import ceil_div
 
 ROUND_BITS = 32  # the round number is shifted by this much, so that it shares one key with the client number
 
@@ -38,7 +39,7 @@ class LocalResult(NamedTuple):
 
 def count_microbatches(examples: int, batch: int, accumulate: int) -> int:
     """Return the number of micro-batches for ``examples`` examples, if a full ``batch`` has ``accumulate`` of them."""
-    return min(examples, accumulate, -(-accumulate * examples // batch))
+    return min(examples, accumulate, ceil_div(accumulate * examples, batch))
 
 
 @dataclass(kw_only=True)

@@ -15,6 +15,7 @@ from weft.data.partition import Indices
 from weft.data.seeding import shuffled
 from weft.patterns.federated.client.local_training import ROUND_BITS, ClientTrainer
 from weft.patterns.federated.client_selection import ClientSelection
+from weft.utils.arithmetic import ceil_div
 
 PREFETCH_EXAMPLES = 4096  # examples loaded at once, unless a single step needs more
 SAMPLE_AHEAD_FACTOR = 4  # indices are cheap, so they are sampled this many times further ahead than examples are loaded
@@ -111,7 +112,7 @@ class GroupBatches:
         firsts = np.cumsum(sizes) - sizes
         place = np.arange(len(items)) - firsts[which]
         owner = np.asarray(keys)[which]
-        steps_per_epoch = -(-sizes // size)
+        steps_per_epoch = ceil_div(sizes, size)
         padding = np.full((number, self.rows), items[0])
         padding[group_of, row] = items[firsts]
         self.indices = np.repeat(np.repeat(padding, longest, 0)[:, :, None], self.examples, 2)
@@ -119,7 +120,7 @@ class GroupBatches:
         batch = place // size
         at = place % size
         weight = 1 / np.minimum(size, sizes[which] - place // size * size)
-        for epoch in range(int((-(-num_steps // steps_per_epoch)).max())):
+        for epoch in range(int(ceil_div(num_steps, steps_per_epoch).max())):
             drawn = shuffled(items, owner, seed, "order", epoch)
             later = batch + epoch * steps_per_epoch[which]
             is_used = later < num_steps[which]

@@ -16,6 +16,7 @@ from weft.engine.facts import Facts, ParamFact
 from weft.patterns.model_parallel.layout import DATA, SHARDED, MeshLayout
 from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
 from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline, PipelineOptions, PipelinePlanner
+from weft.utils.arithmetic import ceil_div
 
 DEFAULT_PIPELINE_OPTIONS = PipelineOptions()
 #: The most bytes of blocks whose all-gathers are in flight together, and likewise for their reduce-scatters.
@@ -135,7 +136,7 @@ class ModelSplit:
             return p
         shape = list(p.shape)
         for dim, parts in self._divisions(p):
-            shape[dim] = -(-shape[dim] // parts)
+            shape[dim] = ceil_div(shape[dim], parts)
         nbytes = p.nbytes * math.prod(shape) // max(1, math.prod(p.shape))
         return msgspec.structs.replace(p, shape=tuple(shape), nbytes=nbytes)
 

@@ -20,6 +20,7 @@ from weft.patterns.model_parallel.planning.facts import TensorFacts
 from weft.patterns.model_parallel.planning.schedule_choice import num_microbatches, worthwhile_microbatches
 from weft.patterns.model_parallel.preflight.split_trial import SplitTrial
 from weft.user_code.patching import wrapped
+from weft.utils.arithmetic import ceil_div
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import summarize_names
 
@@ -28,7 +29,7 @@ def learn(trial: SplitTrial, facts: Facts) -> Facts:
     pattern = trial.pattern
     tried = trial.tried
     microbatches = choose_microbatches(trial, facts)
-    examples = -(-tried.local_batch // microbatches)
+    examples = ceil_div(tried.local_batch, microbatches)
     if pattern.micro_tokens:
         examples = min(examples, max(2, tried.microbatch))
 

@@ -20,6 +20,7 @@ from torch.utils._pytree import tree_leaves, tree_map
 
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
+from weft.utils.arithmetic import ceil_div
 
 SLICES = {"__getitem__", "split", "chunk", "unbind"}
 # __get__ reads a property.
@@ -94,7 +95,7 @@ def look_up(func: Any, indices: Tensor, table: DTensor, dim: int, options: dict[
             options["per_sample_weights"] = local_input(options["per_sample_weights"], table, None)
         return full_output(func(indices, shard, **options), table, -1, table.shape[1])
     mesh = table.device_mesh
-    start = mesh.get_local_rank() * -(-len(table) // mesh.size())
+    start = mesh.get_local_rank() * ceil_div(len(table), mesh.size())
     padding = options["padding_idx"]
     if padding is not None:
         padding = padding % len(table) - start
