@@ -34,7 +34,7 @@ def callers_of(*names):
 
 
 def test_only_the_preflight_creates_measurements_and_findings():
-    assert callers_of("StepProfile", "Findings", "DataFacts") == {
+    assert callers_of("StepProfile", "Findings") == {
         "engine/preflight/phases/assembly.py",
         "engine/preflight/phases/sizing.py",
     }

@@ -69,7 +69,7 @@ def _find_verdict(session: Session, place: Admission, job: Job) -> Verdict:
     found = preflight()
     if config.task.target:  # the code of an instance includes the program that joins, which always differs
         sources = read_run_sources(config, job.surroundings.folder)
-        found = replace(found, record=replace(found.task.record, code=version_of(config.task, sources)))
+        found = found.with_task(record=replace(found.task.record, code=version_of(config.task, sources)))
 
     # A difference counts only if this machine reproduces its own result.
     noise = Noise(rounding=found.profile.loss_rounding)

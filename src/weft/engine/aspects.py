@@ -274,9 +274,10 @@ class Workload(Aspect[P_co]):
 
     #: Whether progress is counted in rounds instead of steps. A round counts as an epoch.
     has_rounds = False
-    #: Whether the pattern reads and seeds examples itself, so that there is no global batch. Its preflight must define
-    #: ``assign_examples`` (see preflight/data.py).
+    #: Whether the pattern reads and seeds examples itself, so that there is no global batch.
     forms_own_batches = False
+    #: If so, the "module:function" that takes the place of ``assign_examples`` in preflight/data.py.
+    assignment = ""
     #: Whether each update trains copies of the model, each with a new optimizer.
     trains_copies = False
     #: Why the pattern cannot use loader processes, if it cannot.

@@ -112,7 +112,7 @@ class Pattern(ABC):
     #: The module that defines ``make_replica(ctx, pattern)`` and ``make_exchange(replica, pattern)``.
     worker: ClassVar[str] = ""
     #: An optional module whose ``learn(pattern, tried, facts)`` adds to the facts after the trial step. It may
-    #: also define ``model_builder(pattern, config)``, which returns a ``ModelBuilder``. See ``Workload`` for others.
+    #: also define ``model_builder(pattern, config)``, which returns a ``ModelBuilder``.
     preflight: ClassVar[str] = ""
     #: Options that are patterns themselves, each with the allowed patterns and the reason for that restriction.
     nests: ClassVar[dict[str, tuple[tuple[str, ...], str]]] = {}

@@ -15,7 +15,7 @@ from torch.optim import Optimizer
 from weft.comm.link import Link
 from weft.config import Config
 from weft.engine.context import Context, StepReport
-from weft.engine.facts import BufferFact, Facts, ModelFacts, OptimizerFacts, ParamFact
+from weft.engine.facts import BufferFact, DataFacts, Facts, ModelFacts, OptimizerFacts, ParamFact
 from weft.engine.gradients.collected_gradients import collect_gradients
 from weft.engine.machines import Machines
 from weft.engine.model.running_buffers import saved_buffers
@@ -54,6 +54,7 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: b
     facts = Facts(
         model=described,
         machines=Machines(device=device, hosts=hosts, between_hosts=len(hosts) > 1),
+        data=DataFacts(train_examples=0),  # the script loads its own, and None would stand for a stream
         optimizer=OptimizerFacts(name="optimizer", why_no_momentum="it is the script's own"),
     )
     pattern = registry.pattern_of(config)

@@ -384,3 +384,11 @@ def test_plan_counts_the_shared_memory_of_a_parameter_server(
     plan = json.loads((tmp_path / "run" / "plan.json").read_text())
     assert seen == len(plan["members"])
     assert full - empty == pytest.approx(sum(sum(m["memory"].values()) for m in plan["members"]), rel=0.2)
+
+
+@pytest.mark.parametrize("pattern", ["sharded", "localsgd"])
+def test_a_model_whose_blocks_are_unknown_does_not_count_as_gathered_at_once(pattern):
+    options = {"within": "sharded", "island": 2} if pattern == "localsgd" else {}
+    costs = registry.build(pattern, options).costs
+    assert costs.state_memory(facts_of(), 4, "tcp")["gathered"] > 0
+    assert "gathered" not in costs.state_memory(facts_of(sharding=ShardingFacts()), 4, "tcp")

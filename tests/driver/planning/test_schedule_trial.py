@@ -110,7 +110,7 @@ def decided(
 def settled_in(resolved: Resolved) -> PipelineChoice:
     """Return the recorded choice, which the pattern must also follow."""
     choice = resolved.config.pipeline_choice
-    chosen = resolved.pattern.chosen(resolved.facts, 2)
+    chosen = resolved.pattern.split(resolved.facts, 2).chosen
     assert (chosen.program.schedule, [len(items) for items in chosen.stages]) == (choice.schedule, choice.items)
     return choice
 

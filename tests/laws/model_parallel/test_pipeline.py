@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib
 import json
 from pathlib import Path
 from typing import Any
@@ -21,6 +20,7 @@ from weft.events import read_events
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.pattern import Mesh, Pipeline
 from weft.patterns.model_parallel.pipeline.backward import input_gradient
+from weft.patterns.model_parallel.planning.schedule_choice import PipelinePlanner
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill, throttle
 
@@ -75,7 +75,7 @@ def test_schedule_chosen_for_a_slow_link_is_kept_on_resume(tmp_path: Path, monke
     The test forces the first measurement, which otherwise depends on the machine's speed.
     tests/patterns/model_parallel/planning/test_schedule_choice.py covers that decision.
     """
-    monkeypatch.setattr(importlib.import_module("weft.patterns.model_parallel.base"), "goes_by_link", lambda *_: True)
+    monkeypatch.setattr(PipelinePlanner, "depends_on_link", lambda *_: True)
     job: dict[str, Any] = {"batch": 200, "steps": 6, "save_every": 2, "link": "tcp"}
     slow = [throttle(rank, 2_000_000) for rank in range(2)]
     with pytest.raises(MemberFailed):

@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from tests.support.facts import make_facts
 from tests.support.reference import Regression
 from torch import nn
 from torch.multiprocessing.reductions import StorageWeakRef
@@ -32,9 +33,7 @@ def test_each_block_is_freed_before_the_next_one_runs(autocast):
 
     for block in model:
         block.register_forward_pre_hook(count)
-    ctx = SimpleNamespace(
-        task=Regression(), device=torch.device("cpu"), facts=SimpleNamespace(running=[], pipeline=None)
-    )
+    ctx = SimpleNamespace(task=Regression(), device=torch.device("cpu"), facts=make_facts())
     x = torch.ones(2, 128)
     with discarding_activations(), torch.autocast("cpu", enabled=autocast):
         with block_by_block(ctx, model, lambda _, tensor: deferred.values(tensor), 0, lambda: None):

@@ -301,3 +301,23 @@ def test_dropout_differs_between_workers_and_copies_have_no_hooks(tmp_path: Path
         return copy.deepcopy(model)(next(iter(loader))[0]) == 0
 
     assert not torch.equal(*on_workers(script, tmp_path, 2, "localsgd"))
+
+
+def test_local_sgd_averages_after_each_epoch_of_a_script(tmp_path: Path) -> None:
+    def script() -> Any:
+        run = weft.attach()
+        model = nn.Linear(4, 1)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+        model, optimizer, loader = run.prepare(model, optimizer, make_loader("", examples()))
+        weights = []
+        for _ in range(2):
+            for inputs, _ in loader:
+                optimizer.zero_grad()
+                model(inputs).square().mean().backward()
+                optimizer.step()
+                weights.append(model.weight.detach().clone())
+            weights.append(model.weight.detach().clone())
+        return weights
+
+    first, second = on_workers(script, tmp_path, 2, "localsgd every=epoch")
+    assert [torch.equal(*each) for each in zip(first, second)] == 2 * [False, False, False, False, True]

@@ -11,6 +11,7 @@ from weft.clusters.agents.session import CHECK, LocalSession
 from weft.codecs.selection import LinkRow
 from weft.driver.planning.auto_choices import MeasureResults, keys_of
 from weft.driver.planning.facts import learn_facts
+from weft.engine.machines import Machines
 from weft.patterns.model_parallel.planning import forecast
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.registry import pattern_of
@@ -32,7 +33,7 @@ def with_timings(config, facts, optimizer_s, **changes):
 
 
 @contextmanager
-def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, **changes):
+def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, gpu_memory_left=0, **changes):
     """Pretend that a local run has hosts with ``per_host`` workers. It must use a link with sockets.
 
     Yields:
@@ -63,6 +64,7 @@ def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, **changes)
 
     with ExitStack() as patches:
         for target, name, value in [
+            (Machines, "gpu_memory_left", gpu_memory_left),  # a limit for each worker, although it has no GPU
             (LocalSession, "place", on_hosts),
             (LocalSession, "start_check", check_once),
             (LocalSession, "spans_hosts", property(lambda session: len(session.hosts) > 1)),

@@ -200,7 +200,7 @@ def _disk_warnings(prepared: Prepared, folder: RunFolder) -> list[str]:
     config = prepared.config
     count = config.keep + bool(config.keep_best) + 1
     stored = len(current_checkpoints(folder.checkpoints))
-    # All checkpoints share them.
+    # All checkpoints share the frozen parameters.
     frozen = sum(each.nbytes for each in prepared.facts.model.params if not each.trainable)
     needed = max(1, count - stored) * (prepared.saving.nbytes - frozen) + (0 if stored else frozen)
     free = free_bytes(folder.checkpoints)

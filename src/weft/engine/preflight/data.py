@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
+import pkgutil
 from collections.abc import Mapping
 from itertools import islice
 from typing import Any, NamedTuple
@@ -188,9 +188,7 @@ def assign_examples(data: Data, task: Task, pattern: Pattern, config: Config, mi
     """
     if pattern.workload.forms_own_batches:
         check_assignable(len(data.train), f"Pattern {pattern.name!r}", "Use a subset of the data, or another pattern.")
-        assigned: Data = importlib.import_module(pattern.preflight).assign_examples(
-            pattern, data, task, config, min_batch
-        )
+        assigned: Data = pkgutil.resolve_name(pattern.workload.assignment)(data, task, pattern, config, min_batch)
         return assigned
     if "training" in data.indexes:
         owned = ShardSampler(data.indexes["training"], config.batch, 0, config.workers, config.seed).owned()

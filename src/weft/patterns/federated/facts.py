@@ -21,7 +21,7 @@ class FederatedFacts(FamilyFacts, frozen=True, kw_only=True):
     evaluated_clients: int = 0  # clients that also have validation examples
     personal_params: list[str] = []  # parameters that each client keeps to itself
     is_tensor_dataset: bool = False  # the training set is a TensorDataset with the default collation
-    why_not_vectorized: str = ""  # empty if clients can be trained with vmap, or if the run has no use for it
+    why_not_vectorized: str = ""  # empty once the preflight has found no obstacle to training with vmap
     weight_per_example: float = 1.0  # according to num_examples, in one batch; only measured for secure aggregation
     noise: list[NoisePlan] = []  # under differential privacy
     per_example_method: Literal["factored", "vmap", "loop"] = "loop"  # how DP-SGD computes its gradients

@@ -380,6 +380,7 @@ class ClientWorkload(Workload[Federated]):
 
     has_rounds = True
     forms_own_batches = True
+    assignment = "weft.patterns.federated.preflight:assign_examples"
     trains_copies = True
     why_no_loaders = "federated clients load their own batches"
 

@@ -38,7 +38,7 @@ IGNORED_WEIGHTS = (
 )
 
 
-def assign_examples(pattern: Federated, data: Data, task: Task, config: Config, min_batch: int) -> Data:
+def assign_examples(data: Data, task: Task, pattern: Federated, config: Config, min_batch: int) -> Data:
     """Add the number of examples of each client. Clients with fewer than ``min_batch`` are excluded with a warning."""
     warning = small_clients_warning(data.train, task, config, pattern.clients, min_batch) if min_batch > 1 else ""
     if warning and pattern.privacy:  # do not name them

@@ -64,7 +64,7 @@ def choose_options(
     workers: int,
     islands: int,
     pause_every: int,
-    reduces_chunks: bool = True,
+    reduces_chunks: bool,
 ) -> tuple[dict[str, Any], str]:
     """Return the mildest options with which rounds add little to a step, and the reason.
 

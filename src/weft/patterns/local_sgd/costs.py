@@ -13,6 +13,7 @@ from weft.engine.facts import Facts
 from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.patterns.local_sgd.settings import LocalSGDOptions
 from weft.patterns.model_parallel.layout import DATA, SHARDED
+from weft.patterns.model_parallel.planning.sharding_axis import without_unknown_gathers
 from weft.plan import LinkPlan
 
 ISLAND = "island"
@@ -96,3 +97,6 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
         if pattern.is_streaming:  # during an evaluation or a save
             result["local model"] = trained
         return result | {"last average": trained * (3 if pattern.outer.momentum else 2)}  # anchor, delta, momentum
+
+    def state_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        return without_unknown_gathers(super().state_memory(facts, workers, transport), facts)

@@ -39,18 +39,18 @@ from weft.internals.feature import Feature
 from weft.internals.model_parallel import PIPELINING, SEVERAL_AXES, SHARDING, SPLITTING, TENSOR_PARALLELISM
 from weft.patterns.model_parallel.layout import AXES, PIPELINE, MeshLayout
 from weft.patterns.model_parallel.planning import compatibility, forecast, plan_notes
-from weft.patterns.model_parallel.planning.facts import PipelineFacts, ShardingFacts, TensorFacts
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
 from weft.patterns.model_parallel.planning.model_split import ModelSplit
 from weft.patterns.model_parallel.planning.schedule.choose import describe_schedule
 from weft.patterns.model_parallel.planning.schedule.schedules import find
 from weft.patterns.model_parallel.planning.schedule_choice import (
     AUTO,
     MICROBATCHES_PER_WORKER,
-    ChosenPipeline,
     PipelineOptions,
     pair_name,
     pairs_of,
 )
+from weft.patterns.model_parallel.planning.sharding_axis import without_unknown_gathers
 from weft.plan import LinkPlan
 from weft.utils.arithmetic import ceil_div
 
@@ -156,10 +156,6 @@ class SplitPattern(Pattern):
     def groups(self, facts: Facts, workers: int) -> list[CommGroup]:
         return forecast.groups(self.split(facts, workers))
 
-    def chosen(self, facts: Facts, workers: int) -> ChosenPipeline | None:
-        """Return the chosen pipeline schedule and stages, or None if there is no pipeline."""
-        return self.split(facts, workers).chosen
-
     def why_not_equivalent(self, facts: Facts, steps: int) -> str:
         return why_codec_not_equivalent(self.codec)
 
@@ -221,9 +217,7 @@ class SplitCosts(CostModel[SplitPattern]):
             del memory["activations"]
         else:
             memory = super().state_memory(facts, workers, transport)
-        if not ShardingFacts.of(facts).block_bytes:  # the preflight may not have reached the blocks
-            del memory["gathered"]
-        return memory
+        return without_unknown_gathers(memory, facts)
 
     def activation_bytes(self, facts: Facts) -> int:
         return (TensorFacts.find(facts) or facts.profile).activation_bytes

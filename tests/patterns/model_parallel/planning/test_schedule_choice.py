@@ -79,7 +79,7 @@ def resolved(
 def taken(found: Resolved) -> tuple[str, tuple[range, ...]]:
     """Return the schedule and the stages, as the driver and the workers look them up."""
     assert isinstance(found.pattern, Pipeline | Mesh)
-    chosen = found.pattern.chosen(found.facts, found.config.workers)
+    chosen = found.pattern.split(found.facts, found.config.workers).chosen
     assert chosen is not None
     return chosen.program.schedule, chosen.stages
 

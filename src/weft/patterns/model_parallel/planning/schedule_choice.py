@@ -1,6 +1,6 @@
 """Chooses a pipeline's schedule and stage boundaries from the preflight's measurements.
 
-The choice is deterministic, so the launcher and all workers agree on it.
+The launcher chooses, and passes the result to the workers in ``Config.measured``.
 """
 
 from __future__ import annotations

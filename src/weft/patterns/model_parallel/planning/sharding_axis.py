@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from weft.config import Config
 from weft.cost import BytesFor, all_gather_bytes, pipelined_transport, reduce_scatter_bytes
-from weft.engine.facts import ParamFact
+from weft.engine.facts import Facts, ParamFact
 from weft.engine.pattern import CommGroup
 from weft.patterns.model_parallel.layout import SHARDED
 from weft.patterns.model_parallel.planning.axis_plan import AxisPlan, Traffic, bypassing_link
@@ -116,3 +116,10 @@ class ShardingPlan(AxisPlan):
             )
         else:
             yield "The model has no blocks, so it is gathered in full at every step. Define blocks(model) on the task."
+
+
+def without_unknown_gathers(memory: dict[str, int], facts: Facts) -> dict[str, int]:
+    """Omit the gathered parameters if no blocks are known, as after a preflight that has run out of memory."""
+    if ShardingFacts.of(facts).block_bytes:
+        return memory
+    return {purpose: nbytes for purpose, nbytes in memory.items() if purpose != "gathered"}

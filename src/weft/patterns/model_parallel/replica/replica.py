@@ -63,6 +63,7 @@ class SplitReplica(Replica):
     def __init__(self, ctx: Context, pattern: SplitPattern) -> None:
         self.split = pattern.split_for(ctx.facts, ctx.config)
         self.layout = self.split.layout
+        assert self.layout.pipeline == 1 or self.split.choice, "the workers must follow the launcher's choice"
         is_hybrid = (
             self.split.sums_in_place(ctx.link.transport) and self.layout.sharded > 1 and not self.has_own_optimizer
         )
