@@ -40,10 +40,14 @@ def _predict(layout: Layout, own: Pattern, facts: Facts, config: Config, transpo
     config = config_for(layout, config)
     pattern = pattern_of(config)
     facts = pattern.costs.rescaled(facts, own_batches / pattern.workload.num_local_batches(layout.workers))
-    machines = facts.machines.for_fewer(layout.workers)
-    facts = replace(facts, machines=machines)
+    if not pattern.capabilities.splits_model:  # the other layouts keep the run's placement and links
+        facts = replace(facts, machines=facts.machines.for_fewer(layout.workers))
+    machines = facts.machines
 
-    memory = memory_of(pattern, facts, config, transport)
+    if own.capabilities.splits_model:
+        memory = pattern.costs.worker_memory(facts, layout.workers, transport)
+    else:
+        memory = memory_of(pattern, facts, config, transport)
     nbytes = sum(memory.values())
     options = [f"{name}={str(value).lower()}" for name, value in layout.options.items()]
     if own.capabilities.splits_model and layout.workers == 1:
