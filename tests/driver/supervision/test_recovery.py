@@ -249,7 +249,8 @@ def test_two_quick_ctrl_c_still_say_how_to_resume(tmp_path: Path) -> None:
         if launcher.poll() is None:
             launcher.send_signal(signal.SIGINT)
         _, error = launcher.communicate(timeout=60)
-        assert launcher.returncode == 130
+        # The second signal may arrive while Python shuts down, after the message. A shell reports both as 130.
+        assert launcher.returncode in (130, -signal.SIGINT)
         assert f"weft resume {run_dir}" in error
 
 
