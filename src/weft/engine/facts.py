@@ -171,7 +171,7 @@ class BuildFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What the model is."""
+    """The model's parameters, buffers and dtypes."""
 
     params: Sequence[ParamFact]
     buffers: Sequence[BufferFact] = []
@@ -218,7 +218,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DataFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What the datasets are."""
+    """The sizes, indexes and fingerprints of the datasets."""
 
     train_examples: int | None = None  # None for a stream without a length
     test_examples: int = 0

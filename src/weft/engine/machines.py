@@ -13,7 +13,7 @@ from weft.machine.resource_limits import MemoryLimits
 
 
 class WorkerResources(msgspec.Struct, frozen=True, array_like=True):
-    """What one worker computes with."""
+    """The GPU, speed and memory of one worker."""
 
     gpu: int = 0  # the index of its GPU on its host, in a run on GPUs
     speed: float = 1.0  # relative to the process that the preflight has timed
@@ -21,7 +21,7 @@ class WorkerResources(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Machines(msgspec.Struct, frozen=True, kw_only=True):
-    """What the machines are. A preflight describes its own host, and the launcher then calls ``placed``."""
+    """The hosts, workers and links of a run. A preflight describes its host, and the launcher calls ``placed``."""
 
     device: str = "cpu"
     why_device: str = ""  # for the plan

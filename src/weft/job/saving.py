@@ -117,7 +117,7 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     """Choose the way to save. ``used_bytes`` is the memory that the run's processes are predicted to need."""
     recovery = pattern.recovery
     copies = recovery.saved_copies(config.workers)
-    nbytes = facts.model.param_bytes + sum(each.nbytes for each in facts.model.buffers)
+    nbytes = facts.model.param_bytes + facts.model.buffer_bytes
     nbytes += copies * facts.optimizer.state_bytes
     if copies > 1:
         nbytes += copies * recovery.local_tensors * sum(facts.model.gradient_bytes.values())

@@ -191,7 +191,7 @@ def inspect_and_choose(
 
 
 def _checkpoint_bytes(facts: Facts) -> int:
-    model_bytes = facts.model.param_bytes + sum(each.nbytes for each in facts.model.buffers)
+    model_bytes = facts.model.param_bytes + facts.model.buffer_bytes
     return model_bytes + facts.optimizer.state_bytes
 
 

@@ -350,7 +350,7 @@ class FederatedCosts(CostModel[Federated]):
             "optimizer": kept * trained,
             "clients": stacked * (client_bytes + facts.optimizer.state_bytes),
             "activations": stacked * activations,
-            "buffers": 2 * sum(b.nbytes for b in facts.model.buffers),
+            "buffers": 2 * facts.model.buffer_bytes,
         }
         if pattern.combine.robust:
             result["client updates"] = 3 * trained * pattern.clients_per_round(num_clients(facts))

@@ -64,7 +64,7 @@ class SplitPattern(Pattern):
         compresses="sums", splits_model=True, is_synchronous=True, groups_by_length=True
     )
 
-    #: ``for_run`` takes it from the config, for the methods that get none. It is no option, so it is no field.
+    #: The run's pipeline choice, which ``for_run`` sets. It is not a dataclass field, because fields are options.
     pipeline_choice: ClassVar[PipelineChoice | None] = None
 
     accumulate: int = field(

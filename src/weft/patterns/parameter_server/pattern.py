@@ -367,7 +367,7 @@ class ParameterServerCosts(CostModel[ParameterServer]):
             "gradients": facts.model.trainable_bytes - sum(tables.values()) + dense,  # autograd's and the send buffer
             "pushed": (slots - 1) * dense,  # pending pushes that servers read in place
             "activations": (facts.profile.activation_bytes + facts.profile.recomputed_bytes) // pattern.accumulate,
-            "buffers": sum(b.nbytes for b in facts.model.buffers),
+            "buffers": facts.model.buffer_bytes,
         }
 
     def process_memory(self, role: str, member: int, facts: Facts, workers: int, transport: str) -> dict[str, int]:
