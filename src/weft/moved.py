@@ -96,7 +96,8 @@ def _family(name: str) -> Any:
 def _sharding(facts: Any) -> SimpleNamespace:
     tables = importlib.import_module("weft.patterns.parameter_server.facts").TableFacts
     parts = (facts.model.build, _family("ShardingFacts").of(facts), tables.of(facts))
-    return SimpleNamespace(**{name: getattr(part, name) for part in parts for name in part.__struct_fields__})
+    fields = {name: getattr(part, name) for part in parts for name in part.__struct_fields__}
+    return SimpleNamespace(**fields, evaluates_outside_blocks=False, skippable_lists=[])
 
 
 class MovedModuleFinder:

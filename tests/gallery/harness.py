@@ -70,6 +70,14 @@ def check_kill(task, folder, options=None, *, truth=None, **settings):
     return truth
 
 
+def check_sharded(task, folder, options=None, *, tolerance=1e-8, dtype="float64", **settings):
+    """Check that ``sharded`` gives the result of ``allreduce``, whose workers draw the same random numbers."""
+    expected = run_example(task, folder / "allreduce", options, dtype=dtype, **settings)
+    actual = run_example(task, folder / "sharded", options, pattern="sharded", dtype=dtype, **settings)
+    assert distance(final_parameters(actual.run_dir), final_parameters(expected.run_dir)) < tolerance
+    assert actual.metrics == pytest.approx(expected.metrics, rel=1e-4)
+
+
 def check_plain_loop(task, folder, options=None, *, batch=8, tolerance=1e-8, dtype="float64", **settings):
     """Check that the weights and metrics equal a plain loop's, and return the run's result.
 

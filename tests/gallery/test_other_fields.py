@@ -7,7 +7,15 @@ import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.gallery.harness import EXAMPLES, check_auto, check_kill, check_plain_loop, plain_loop, run_example
+from tests.gallery.harness import (
+    EXAMPLES,
+    check_auto,
+    check_kill,
+    check_plain_loop,
+    check_sharded,
+    plain_loop,
+    run_example,
+)
 from tests.support.data.gallery_files import OPTIONS, write_files, write_lines
 
 import weft
@@ -18,11 +26,7 @@ pytestmark = pytest.mark.full
 
 INSTRUCTIONS = "fine_tune.py:InstructionTune"
 SECOND_PATTERNS = {
-    "speech.py": "sharded",
-    "embeddings.py": "sharded",
     INSTRUCTIONS: "pipeline",
-    "dpo.py": "sharded",
-    "grpo.py": "localsgd",
     "recommender.py": "ps",
     "graphs.py": "localsgd",
 }
@@ -80,6 +84,13 @@ def test_example_runs_under_its_second_pattern(name, pattern, tmp_path):
     result = run_example(name, tmp_path, OPTIONS[name], pattern=pattern)
     assert result.metrics
     assert all(map(math.isfinite, result.metrics.values()))
+
+
+@pytest.mark.multiprocess
+@pytest.mark.usefixtures("split_finely")
+@pytest.mark.parametrize("name", OPTIONS)
+def test_example_under_sharded_equals_allreduce(name, tmp_path):
+    check_sharded(name, tmp_path, OPTIONS[name])
 
 
 @pytest.mark.multiprocess

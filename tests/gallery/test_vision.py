@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 import torch
 from PIL import Image
-from tests.gallery.harness import EXAMPLES, STEPS, check_auto, check_kill, check_plain_loop, run_example
+from tests.gallery.harness import EXAMPLES, STEPS, check_auto, check_kill, check_plain_loop, check_sharded, run_example
 from tests.support.reference import distance, max_abs_difference
 from tests.support.scripts.script_workers import fork_workers, from_source, on_workers, warnings_in
 
@@ -113,6 +113,13 @@ def test_task_ends_bit_equal_after_a_kill(tmp_path, options, field):
     check_kill(TASKS[field], tmp_path, options[field], warning=WARNINGS.get(field))
 
 
+@pytest.mark.usefixtures("split_finely")
+@pytest.mark.parametrize("field", TASKS)
+def test_task_under_sharded_equals_allreduce(tmp_path, options, field):
+    precision = {"dtype": "float32", "tolerance": 1e-6} if field == "detection" else {}  # it cannot run in float64
+    check_sharded(TASKS[field], tmp_path, options[field], warning=WARNINGS.get(field), **precision)
+
+
 @pytest.mark.parametrize("field", TASKS)
 def test_task_trains_under_auto(tmp_path, options, field):
     check_auto(TASKS[field], tmp_path, options[field], warning=WARNINGS.get(field))
@@ -132,8 +139,6 @@ def test_task_equals_a_plain_loop(tmp_path, options, field):
 @pytest.mark.parametrize(
     ("field", "pattern"),
     [
-        ("classification", "sharded"),
-        ("detection", "sharded"),
         ("segmentation", "gossip"),
         ("diffusion", "sharded"),
         ("diffusion", "localsgd"),

@@ -376,6 +376,59 @@ class RandomLayerDrop(Plain):
         return LayerDropNet((0.0, 0.3, 0.3, 0.3, 0.3))
 
 
+class ReadsWeights(Plain):
+    """Never calls the model itself, applies the head in chunks, and has a penalty on the weights of blocks."""
+
+    def logits(self, model, tokens):
+        x = model.embedding(tokens)
+        for layer in model.layers:
+            x = layer(x)
+        return torch.cat([F.linear(x, rows) for rows in model.head.weight.chunk(2)], dim=-1)
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) + 0.01 * sum(layer.up.weight.square().sum() for layer in model.layers)
+
+
+class Generating(Plain):
+    """Rewrites each example until its first token is small, so the number of passes depends on the batch."""
+
+    def loss(self, model, batch):
+        tokens = prompts = tokens_of(batch["id"])
+        with torch.no_grad():
+            for _ in range(LENGTH):
+                is_open = tokens[:, 0] >= VOCABULARY - 3
+                if not is_open.any():
+                    break
+                tokens = torch.where(is_open[:, None], model(tokens).argmax(-1), tokens)
+        return F.cross_entropy(model(tokens).flatten(0, 1), prompts.roll(1, dims=1).flatten())
+
+
+class ScaledBlock(Block):
+    def __init__(self) -> None:
+        super().__init__()
+        self.gain = nn.Parameter(torch.tensor(1.0))
+
+    def branch(self, x):
+        return (self.gain * super().branch(x)).to(x.dtype)
+
+
+class WithScalars(Plain):
+    def build(self):
+        return Net(ScaledBlock)
+
+
+class MixedDtypes(WithScalars):
+    """Each block trains parameters of two dtypes, as a model does whose routers stay in float32."""
+
+    def model(self):
+        model = super().model()
+        for layer in model.layers:
+            layer.up.float()
+            layer.up.register_forward_pre_hook(lambda module, args: args[0].float())
+            layer.up.register_forward_hook(lambda module, args, output: output.double())
+        return model
+
+
 class FusedScale(torch.autograd.Function):
     """Stores its result over the incoming gradient, as fused kernels do."""
 
@@ -784,6 +837,7 @@ HOOK_LIMIT = "Pattern 'ps' cannot call after_update.*train_sampler"
 DIVISION_DIFFERS = r"on average for its \d+ parts"
 #: Where only Weft divides a batch. The user's own division is checked only with the initial weights.
 CHOSEN_DIVISION = {"source": ("map_style",), "accumulation": ("accumulate1",), "grouping": ("ungrouped",)}
+SHARDED_OR_WHOLE = {"pattern": ("allreduce", "sharded", "sharded_hosts", "mesh_sharded")}
 OTHER_LAYOUTS = ("resize", "to_allreduce", "to_sharded", "to_pipeline")
 
 MODELS = [
@@ -806,7 +860,7 @@ MODELS = [
         never=("federated",),
         rejected={"ps": "does not support weft.PerEpoch"},
     ),
-    Model("large_table", LargeTable, only={"pattern": ("ps",)}, never=("to_sharded", "to_pipeline", "clip")),
+    Model("large_table", LargeTable, only={"pattern": ("ps", "sharded")}, never=("to_pipeline", "clip")),
     Model("tied", Tied),
     Model("frozen", Frozen),
     Model("adapter", WithAdapter, imports=PEFT),
@@ -823,6 +877,10 @@ MODELS = [
         is_random=True,
         rejected=dict.fromkeys(PIPELINES, "skips blocks of .* at random"),
     ),
+    Model("reads_weights", ReadsWeights, only=SHARDED_OR_WHOLE, never=("to_pipeline",)),
+    Model("generating", Generating, only=SHARDED_OR_WHOLE, never=("to_pipeline",)),
+    Model("scalars", WithScalars),
+    Model("mixed_dtypes", MixedDtypes, only=SHARDED_OR_WHOLE, error=0.05),
     Model(  # docs/pipeline.md#schedules
         "custom_backward",
         CustomBackward,

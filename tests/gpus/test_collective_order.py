@@ -1,4 +1,4 @@
-"""Sharded workers may change their blocks together, and fail if they run different ones."""
+"""Sharded workers may run different blocks, and fail cleanly if they need different reductions."""
 
 import pytest
 import torch
@@ -50,10 +50,37 @@ class Changing(Regression):
         pytest.param((0, 1), [2, 3], 2, id="one-replica"),
     ],
 )
-def test_a_late_difference_fails(tmp_path, route, ranks, replicas):
-    task = Changing(route, ranks)
-    with pytest.raises(WeftError, match="must run the same blocks"):
-        weft.run(task, Sharded(replicas=replicas), workers=2 * replicas, device="cuda", run_dir=tmp_path / "run", **JOB)
+def test_a_late_difference_equals_allreduce(tmp_path, route, ranks, replicas):
+    job = JOB | {"workers": 2 * replicas, "device": "cuda"}
+    for pattern in (Sharded(replicas=replicas, accumulate=2), AllReduce(accumulate=2)):
+        weft.run(Changing(route, ranks), pattern, run_dir=tmp_path / pattern.name, **job)
+    assert distance(final_parameters(tmp_path / "sharded"), final_parameters(tmp_path / "allreduce")) <= 1e-9
+
+
+class SometimesDeeper(Changing):
+    """Some micro-batches run a block that the last one of the step skips, and the GPUs differ in that."""
+
+    def loss(self, model, batch):
+        route = (0, 1, 2) if batch[0][0, 0] > 0.5 else (0, 2)
+        return nn.functional.mse_loss(model(batch[0], route), batch[1])
+
+
+def test_replicas_sum_the_gradients_of_a_block_that_the_last_microbatch_skips(tmp_path):
+    for pattern in (Sharded(replicas=2, accumulate=2), AllReduce(accumulate=2)):
+        weft.run(SometimesDeeper(()), pattern, workers=4, device="cuda", run_dir=tmp_path / pattern.name, **JOB)
+    assert distance(final_parameters(tmp_path / "sharded"), final_parameters(tmp_path / "allreduce")) <= 1e-9
+
+
+class FreezesOnOneGpu(Changing):
+    def loss(self, model, batch):
+        if self.device.index == 1 and self.progress.step == 5:
+            model.blocks[1][0].requires_grad_(False)
+        return super().loss(model, batch)
+
+
+def test_different_reductions_are_reported_by_weft_and_not_by_nccl(tmp_path):
+    with pytest.raises(WeftError, match="only some workers leave a parameter frozen"):
+        weft.run(FreezesOnOneGpu((0, 1, 2)), Sharded(), workers=2, device="cuda", run_dir=tmp_path / "run", **JOB)
 
 
 @pytest.mark.parametrize("compress", ["none", "topk:1:full"])

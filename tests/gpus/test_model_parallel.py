@@ -179,16 +179,6 @@ def test_tensor_parallel_dropout_equals_a_single_gpu(tmp_path, task, pattern, wo
     assert distance(on_gpus(tmp_path / "run", task, pattern, workers), expected) <= EQUAL
 
 
-class Branches(nn.Module):
-    def __init__(self):
-        super().__init__()
-        self.blocks = nn.ModuleList(nn.Linear(6, width) for width in (4, 8))
-
-    def forward(self, x):
-        is_second = torch.distributed.is_initialized() and torch.distributed.get_rank() == 1
-        return sum(block(x).sum(1, keepdim=True) for block in self.blocks[:: -1 if is_second else 1])
-
-
 class Stuck(Wide):
     def loss(self, model, batch):
         if torch.distributed.is_initialized() and torch.distributed.get_rank() == 1:
@@ -196,15 +186,9 @@ class Stuck(Wide):
         return super().loss(model, batch)
 
 
-class Branching(Regression):
-    def model(self):
-        return Branches()
-
-
 @pytest.mark.parametrize(
     ("task", "pattern", "workers", "faults", "message"),
     [
-        row("different blocks", "soak", Branching(), Sharded(), 2, [], "must run the same blocks"),
         row("frozen shard", "soak", Wide(), Sharded(), 2, [freeze(rank=1, step=3)], "Worker 1 failed"),
         row("stuck stage", "soak", Stuck(), Pipeline(schedule="1f1b"), 2, [], "Worker 1 failed .* DeadlineExceeded"),
     ],

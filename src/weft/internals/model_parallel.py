@@ -41,18 +41,21 @@ SHARDING = Feature(
     {
         **COLLECTIVES,
         "torch.distributed.fsdp:FSDPModule": "_get_fsdp_state",
-        "torch.distributed.fsdp._common_utils": "collect_grad_tensors",
+        "torch.distributed.fsdp._common_utils": "collect_grad_tensors replace_grad_tensors",
         "torch.distributed.fsdp:fully_shard": "_is_fsdp_managed_module",
-        f"{FSDP}._fsdp_param:FSDPParam": "_contiguous_orig_stride _get_grad_inner_tensor _module_info _unsharded_param "
-        "init_dtype_attrs init_unsharded_param param_dtype sharded_param unsharded_param",
-        f"{FSDP}._fsdp_param:ParamModuleInfo": "module param_name",
+        f"{FSDP}._fully_shard": "_init_param_group",
+        f"{FSDP}._fsdp_param": "ShardedState",
+        f"{FSDP}._fsdp_param:FSDPParam": "_contiguous_orig_stride _get_grad_inner_tensor _orig_size _unsharded_param "
+        "init_dtype_attrs init_unsharded_param param_dtype sharded_param sharded_state unsharded_param",
         f"{FSDP}._fsdp_param_group:FSDPCommContext": "post_forward_order",
-        f"{FSDP}._fsdp_param_group:FSDPParamGroup": "_all_gather_result _orig_dtype _post_forward_indices "
-        "_register_post_backward_hook _reshard_after_forward comm_ctx fsdp_params is_unsharded post_backward "
-        "post_forward pre_forward reshard unshard wait_for_unshard",
-        f"{FSDP}._fsdp_collectives:AllGatherResult": "all_gather_output",
-        f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups _lazy_init _post_forward _pre_forward "
-        "_register_root_post_backward_final_callback _training_state",
+        f"{FSDP}._fsdp_param_group:FSDPParamGroup": "_all_gather_comm _all_gather_result _orig_dtype "
+        "_partial_reduce_output _post_forward_indices _reduce_scatter_comm _register_post_backward_hook "
+        "_reshard_after_forward _sharded_state _training_state all_reduce_grads comm_ctx fsdp_params is_unsharded "
+        "post_backward post_forward pre_backward pre_forward reshard reshard_after_backward unshard wait_for_unshard",
+        f"{FSDP}._fsdp_collectives:AllGatherResult": "all_gather_output all_gather_work",
+        f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups _post_forward _post_forward_hook_handle _pre_forward "
+        "_pre_forward_hook_handle _register_root_post_backward_final_callback _states_to_backward_prefetch "
+        "_training_state",
         f"{FSDP}._fsdp_common": "TrainingState",
         "torch.nn.utils.clip_grad": "_get_total_norm",
     },

@@ -17,6 +17,7 @@ from weft.engine.preflight import step_cost
 from weft.engine.preflight.phases import training
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
+from weft.patterns.model_parallel.planning.facts import ShardingFacts
 from weft.patterns.model_parallel.preflight import learn as split_preflight
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("small_heap")]
@@ -174,5 +175,4 @@ class RareBranch(Counted):
 
 
 def test_sharding_is_checked_on_the_branches_of_a_local_batch(work):
-    with pytest.raises(weft.WeftError, match="outside the forward pass of block"):
-        facts_of(RareBranch(), weft.Sharded(), 2)
+    assert ShardingFacts.of(facts_of(RareBranch(), weft.Sharded(), 2)).used_outside == ["0.up.weight"]

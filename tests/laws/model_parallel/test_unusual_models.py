@@ -201,12 +201,10 @@ class DynamicBlocks(Stacked):
 
 
 @pytest.mark.parametrize("how", rest_soak(["order", "some"]))
-def test_workers_that_gather_different_blocks_fail(tmp_path: Path, how: str) -> None:
-    """The blocks have equal sizes, so the mismatched all-gathers would succeed silently."""
-    with pytest.raises(
-        MemberFailed, match="must run the same blocks in each step, in every replica. Move random or data-dependent"
-    ):
-        train(tmp_path / "run", DynamicBlocks(how), Sharded(), 2, steps=20)
+def test_workers_may_gather_different_blocks(tmp_path: Path, how: str) -> None:
+    """The blocks have equal sizes, so mismatched all-gathers would succeed silently."""
+    actual = train(tmp_path / "run", DynamicBlocks(how), Sharded(), 2, steps=20)
+    assert distance(actual, train(tmp_path / "whole", DynamicBlocks(how), weft.AllReduce(), 2, steps=20)) <= EQUAL
 
 
 # -- random numbers from Python and NumPy

@@ -15,7 +15,7 @@ from torch import nn
 
 import weft
 from weft.engine.preflight.parent_weights import check_parent
-from weft.errors import CheckpointError, ConfigError, TaskError
+from weft.errors import CheckpointError, ConfigError
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.preflight import trial_model
 from weft.testing import kill
@@ -330,6 +330,6 @@ class UsesHeadAfterward(Parent):
 
 
 @pytest.mark.multiprocess
-def test_an_unfreezing_that_may_come_too_late_is_rejected(tmp_path, warm_peft):
-    with pytest.raises(TaskError, match=r"sets requires_grad of parameter 'head\.weight'"):
-        weft.run(UsesHeadAfterward(), "sharded", **JOB, workers=2, steps=1, run_dir=tmp_path)
+def test_an_unfreezing_reaches_a_parameter_that_is_still_gathered(tmp_path, warm_peft):
+    weft.run(UsesHeadAfterward(), "sharded", **JOB, workers=2, steps=2, run_dir=tmp_path)
+    assert distance(final_parameters(tmp_path), train_plainly(UsesHeadAfterward(), 2)) < EQUAL

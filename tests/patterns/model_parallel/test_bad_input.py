@@ -134,40 +134,7 @@ class KeepsMean(Row):
         return self.end(x)
 
 
-class AddsToView(Row):
-    """The blocks' results are views: torch loses the hook of one that is changed in place."""
-
-    def __init__(self) -> None:
-        class Shaped(Block):
-            def forward(self, x: Tensor) -> Tensor:
-                return self.linear(x).view(-1, 2, 3).view(-1, 6)
-
-        super().__init__(Shaped)
-
-    def forward(self, x: Tensor) -> Tensor:
-        for block in self.blocks:
-            x = block(x)
-            x *= 2
-        return self.end(x)
-
-
 # -- what blocks return
-
-
-class KeepsAside(Row):
-    """Each block leaves a part of the loss as an attribute."""
-
-    def __init__(self) -> None:
-        class Leaves(Block):
-            def forward(self, x: Tensor) -> Tensor:
-                made = super().forward(x)
-                self.aside = self.linear(made).pow(2).mean()
-                return made
-
-        super().__init__(Leaves)
-
-    def forward(self, x: Tensor) -> Tensor:
-        return super().forward(x) + sum(block.aside for block in self.blocks)
 
 
 class Returns(Row):
@@ -248,24 +215,10 @@ class Planned(Of):
 T2, P2 = weft.Tensor(), Pipeline()
 
 
-class WithScale(Row):
-    def __init__(self) -> None:
-        super().__init__()
-        self.scale = nn.Parameter(torch.tensor(2.0))
-
-    def forward(self, x: Tensor) -> Tensor:
-        return super().forward(self.scale * x)
-
-
 class TiedToBlock(Row):
     def __init__(self) -> None:
         super().__init__()
         self.blocks[1].linear.weight = self.first.weight
-
-
-class WithBlocks(Of):
-    def blocks(self, model: Any) -> list[nn.Module]:
-        return list(model.blocks)
 
 
 class SplitsByThree(nn.Module):
@@ -283,11 +236,6 @@ class SplitsByThree(nn.Module):
         q, k, v = (part.view(-1, 2, 3) for part in self.qkv(x).split(6, dim=-1))
         x = x + self.out((torch.softmax(q @ k.transpose(1, 2), -1) @ v).reshape(-1, 6))
         return x + self.down(torch.tanh(self.up(self.norm(x))))
-
-
-class CallsParts(Of):
-    def loss(self, model: nn.Module, batch: Any) -> Tensor:
-        return (model[1](model[0](batch[0])) - batch[1]).pow(2).mean()
 
 
 class Penalised(Of):
@@ -411,14 +359,7 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "the batch": (Of(ScalesBatch), P2, 2, TaskError, r"modifies its batch in place \(clamp_\)"),
     "a buffer": (Of(KeepsMean), P2, 3, TaskError, "into 3 stages.*buffer 'seen' changes in training and is used on both sides"),
     # what cannot be sharded
-    "a single number": (Of(WithScale), Sharded(), 2, Incompatible, r"Parameter 'scale' of Of's model is a scalar.*Give it one"),
-    "parts alone": (CallsParts(lambda: nn.ModuleList([nn.Linear(6, 4), nn.Linear(4, 1)])), Sharded(), 2, Incompatible, r"ModuleList.* never model\(...\) itself.*the model's forward"),
-    "a penalty": (Penalised(Row), Sharded(), 2, TaskError, "uses parameter 'blocks.0.linear.weight' outside the forward pass of block 'blocks.0' .pow.*weight_decay"),
-    "a penalty of the rest": (Penalised(lambda: nn.Linear(6, 1), first=True), Sharded(), 2, TaskError, "outside the model's forward"),
     "a penalty, in tensors": (Penalised(lambda: Mlp(16)), T2, 2, Incompatible, "in a weight penalty. Use --pattern sharded"),
-    "a view": (Of(AddsToView), Sharded(), 2, TaskError, r"block 'blocks.3' of Of's model .*modified in place.*x = x \+ y"),
-    "a part of the loss": (Of(KeepsAside), Sharded(), 2, TaskError, "before a gradient reaches the block's output.*Return all results"),
-    "a tie": (WithBlocks(TiedToBlock), Sharded(), 2, TaskError, "shares one parameter between two modules .*'first.weight' and 'blocks.1.linear.weight'.*Put both modules in the same block"),
     "an optimizer": (Stepped(Row, torch.optim.Adafactor), Sharded(), 2, Incompatible, "Adafactor needs full parameters.*an elementwise optimizer"),
     "an optimizer, in tensors": (Stepped(lambda: Mlp(16), torch.optim.Adafactor), T2, 2, Incompatible, "Adafactor needs full parameters"),
     "an optimizer's notes": (Stepped(Row, KeepsList), P2, 2, Incompatible, "KeepsList stores a list as 'seen' in its per-parameter state.*under its own key"),

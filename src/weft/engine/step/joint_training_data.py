@@ -27,7 +27,7 @@ class JointTrainingData(TrainingData):
         group = self._worker.batch_group
         if group.gathers and isinstance(self.feed, IndexedFeed):
             first = torch.tensor(draw.indices[:1], dtype=torch.int64, device="cpu")
-            self._filler = all_gather_rows(group.links, True, first)[:1].numpy()
+            self._filler = all_gather_rows(group.links, group.prepare, True, first)[:1].numpy()
         return draw
 
     def _load(self, indices: Indices) -> tuple[Any, float]:

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
-from weft.comm.link import Link
 from weft.data.seeding import key_int
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.attributes.saved_attributes import SavedAttributes
@@ -109,7 +108,7 @@ class Replica(WorkerModel):
         self.task = task
         self.chain = list(chain)
         self.scaler = LossScaler(ctx.link, enabled=autocast == "fp16")
-        self.batch_group = BatchGroup(ctx.facts.global_batch, self._batch_links())
+        self.batch_group = self._make_batch_group()
         self.epoch = 0  # the number of completed epochs
         self._has_rounds = ctx.pattern.workload.has_rounds
         self._local_update = Update()  # its entries alias the parameters' gradients
@@ -204,9 +203,8 @@ class Replica(WorkerModel):
         self.set_model(model, type(self.task).__name__)
         return ModelState(self, first_names(model))
 
-    def _batch_links(self) -> list[Link]:
-        """Return a link for each axis along which the global batch is divided, innermost first."""
-        return [self.link]
+    def _make_batch_group(self) -> BatchGroup:
+        return BatchGroup(self.ctx.facts.global_batch, [self.link])
 
     def _make_hooks(self) -> TaskHooks:
         return TaskHooks(self)

@@ -163,6 +163,11 @@ class LocalSGD(LocalSGDOptions):
         self.num_islands(config.workers)
         within = self.sharded(config.workers) if self.is_sharded else self.within
         within.check(facts, config)
+        if self.is_sharded and (sparse := [p.name for p in facts.model.params if p.sparse]):
+            raise Incompatible(
+                f"within=sharded does not support the sparse gradients of {sparse[0]!r}. Create its layer with "
+                "sparse=False, or use within=allreduce."
+            )
         if self.is_streaming and (config.stop_early or facts.task.schedule_metric):
             if 0 < config.eval_every * self.fragments < self.recovery.sync_period(facts, config):
                 raise Incompatible(

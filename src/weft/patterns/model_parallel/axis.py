@@ -80,6 +80,9 @@ class Axis:
         """Compute the task's loss, in training or for a check."""
         return inner(batch)
 
+    def before_batch_collective(self) -> None:
+        """Prepare for a collective of ``weft.gather`` or ``SyncBatchNorm``, in a forward or backward pass."""
+
     def backward(self, is_last: bool, has_examples: bool) -> AbstractContextManager[Any]:
         """Return the context for the backward pass of a micro-batch, or for one stage of it.
 
@@ -99,7 +102,7 @@ class Axis:
 
     @property
     def gather_order(self) -> int:
-        """A hash of the order in which this step has gathered parameters."""
+        """A hash of the order in which this step has gathered parameters and reduced their gradients."""
         return 0
 
     @property

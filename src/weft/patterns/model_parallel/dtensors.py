@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.overrides import TorchFunctionMode
 
-from weft.patterns.model_parallel.torch_functions import READS_METADATA, READS_VALUES, SETS_REQUIRES_GRAD
+from weft.patterns.model_parallel.torch_functions import FLAGS, READS_METADATA, READS_VALUES
 from weft.resilience.checkpoint_folder import Cuts
 from weft.resilience.slice_index import apply_cuts
 
@@ -102,5 +102,10 @@ class ReadFullValues(TorchFunctionMode):
         return func(*args[:1], *map(summed, args[1:]), **rest)
 
 
-#: Operations that are safe on a parameter while it is sharded.
-SAFE_WHEN_SHARDED = READS_METADATA | SETS_REQUIRES_GRAD | {getattr(Tensor, name).__get__ for name in ("grad",)}
+SAFE_WHEN_SHARDED = READS_METADATA | FLAGS
+
+
+def is_safe_when_sharded(func: Any, args: Any, kwargs: Any) -> bool:
+    """Return True if a call of a torch function does not need the values of a parameter."""
+    names_type = func is Tensor.type and len(args) == 1 and not kwargs  # as in the repr of a ParameterDict
+    return func in SAFE_WHEN_SHARDED or names_type

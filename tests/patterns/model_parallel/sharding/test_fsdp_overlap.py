@@ -28,8 +28,9 @@ class Reordered(Stacked):
 
 class Diverging(Stacked):
     def loss(self, model, batch):
-        is_short = self.progress.step == 4 and torch.distributed.is_initialized() and torch.distributed.get_rank()
-        return (model(batch[0], range(4 if is_short else 5)) - batch[1]).pow(2).mean()
+        if self.progress.step == 4 and torch.distributed.is_initialized() and torch.distributed.get_rank():
+            model.blocks[0].requires_grad_(False)
+        return super().loss(model, batch)
 
 
 class Prefetching(Stacked):
@@ -86,6 +87,6 @@ def test_blocks_are_prefetched_and_the_bytes_are_those_of_the_plan(tmp_path):
     assert ticks[0]["bytes_sent"] == pytest.approx(planned["bytes_per_step"], rel=0.03)
 
 
-def test_workers_that_run_different_blocks_get_an_explanation(tmp_path):
-    with pytest.raises(MemberFailed, match="must run the same blocks"):
+def test_workers_that_freeze_different_blocks_get_an_explanation(tmp_path):
+    with pytest.raises(MemberFailed, match="only some workers leave a parameter frozen"):
         overlapped(tmp_path, Diverging(), weft.Sharded(), 2)

@@ -82,13 +82,16 @@ def gathering(function: Gather | None, caller: str = TASK) -> Iterator[None]:
         _active[key] = previous
 
 
-def all_gather_rows(links: Sequence[Link], has_rows: bool, tensor: Tensor) -> Tensor:
-    """Gather along each of ``links``, innermost first. A filler batch takes part without ``has_rows``."""
+def all_gather_rows(links: Sequence[Link], prepare: Callable[[], None], has_rows: bool, tensor: Tensor) -> Tensor:
+    """Gather along each of ``links``, innermost first. A filler batch takes part without ``has_rows``.
+
+    ``prepare`` is called before each collective, also in the backward pass.
+    """
     rows = unsharded(tensor)
     if not has_rows:
         rows = rows[:0]
     for link in links:
-        rows = AllGather.apply(rows, link)  # type: ignore[no-untyped-call]
+        rows = AllGather.apply(rows, link, prepare)  # type: ignore[no-untyped-call]
     return rows
 
 
@@ -99,33 +102,37 @@ def unsharded(tensor: Tensor) -> Tensor:
 
 class AllGather(torch.autograd.Function):
     @staticmethod
-    def forward(ctx: Any, rows: Tensor, link: Link) -> Tensor:
+    def forward(ctx: Any, rows: Tensor, link: Link, prepare: Callable[[], None]) -> Tensor:
         with explaining_mismatch():
+            prepare()
             parts = link.all_gather(rows.detach().contiguous())
         start = sum(len(part) for part in parts[: link.rank])
         ctx.own = slice(start, start + len(rows))
         ctx.link = link
+        ctx.prepare = prepare
         return torch.cat(parts)
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None]:
-        return ReduceScatter.apply(unsharded(gradient), ctx.link, ctx.own), None  # type: ignore[no-untyped-call]
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
+        return ReduceScatter.apply(unsharded(gradient), ctx.link, ctx.prepare, ctx.own), None, None  # type: ignore[no-untyped-call]
 
 
 class ReduceScatter(torch.autograd.Function):
     """The backward pass of ``AllGather``. A gradient penalty differentiates it again."""
 
     @staticmethod
-    def forward(ctx: Any, gradient: Tensor, link: Link, own: slice) -> Tensor:
+    def forward(ctx: Any, gradient: Tensor, link: Link, prepare: Callable[[], None], own: slice) -> Tensor:
         ctx.link = link
+        ctx.prepare = prepare
         total = gradient.detach().clone(memory_format=torch.contiguous_format)
         with explaining_mismatch():
+            prepare()
             link.all_reduce([total])
         return total[own].clone()
 
     @staticmethod
-    def backward(ctx: Any, rows: Tensor) -> tuple[Tensor, None, None]:
-        return AllGather.apply(rows, ctx.link), None, None  # type: ignore[no-untyped-call]
+    def backward(ctx: Any, rows: Tensor) -> tuple[Tensor, None, None, None]:
+        return AllGather.apply(rows, ctx.link, ctx.prepare), None, None, None  # type: ignore[no-untyped-call]
 
 
 @contextmanager

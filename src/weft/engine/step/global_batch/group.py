@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
@@ -21,9 +21,13 @@ class BatchGroup:
 
     Args:
         links: One link for each axis along which the global batch is divided, innermost first.
+        prepare: Is called before each collective on these links.
     """
 
-    def __init__(self, facts: GlobalBatchFacts, links: Sequence[Link]) -> None:
+    def __init__(
+        self, facts: GlobalBatchFacts, links: Sequence[Link], prepare: Callable[[], None] = lambda: None
+    ) -> None:
+        self.prepare = prepare
         self.links = [link for link in links if link.world > 1]
         self.gathers = facts.gathers and bool(self.links)
         self.communicates = facts.is_used and bool(self.links)
@@ -34,7 +38,7 @@ class BatchGroup:
 
     @contextmanager
     def _serving(self, has_rows: bool) -> Iterator[None]:
-        function = partial(all_gather_rows, self.links, has_rows)
+        function = partial(all_gather_rows, self.links, self.prepare, has_rows)
         with gathering(function, BATCH_NORM), gathering(function) if self.gathers else nullcontext():
             yield
 

@@ -6,7 +6,7 @@ from weft.config import Config
 from weft.engine.option_checks import OTHER_WRITES, WRITE_IN_PLACE, check_accumulate, check_autocast
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.planning.forecast import axes_of
-from weft.patterns.model_parallel.planning.model_split import ModelSplit
+from weft.patterns.model_parallel.planning.model_split import ModelSplit, trainable
 
 
 def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> None:
@@ -19,10 +19,12 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
             f"--pattern {pattern} needs one process per worker, but --cluster inprocess runs all workers in a single "
             "process. Use --cluster local."
         )
-    if sparse := [p.name for p in facts.model.params if p.sparse]:
+    is_only_sharded = layout.sharded > 1 and layout.tensor == layout.pipeline == 1
+    sparse = [p.name for p in facts.model.params if p.sparse]
+    if sparse and not is_only_sharded and config.workers > 1:
         raise Incompatible(
             f"{pattern} does not support the sparse gradients of {', '.join(sparse)}. Make them dense (sparse=False), "
-            "or use --pattern allreduce."
+            "or use --pattern sharded, allreduce or ps."
         )
     if not split.reshard_after_forward and layout.sharded == 1 and config.workers > 1:
         raise Incompatible(
@@ -41,6 +43,13 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
             f"{facts.optimizer.name} samples random numbers in each step. The layout {layout} keeps copies of some "
             "parameters on several workers, and those copies would diverge. Use --pattern sharded, or --pattern "
             "allreduce."
+        )
+    if facts.optimizer.is_random and (
+        copied := [p for p in trainable(facts.model.params) if p.name in split.duplicated_params]
+    ):
+        raise Incompatible(
+            f"{facts.optimizer.name} samples random numbers in each step, so the workers' copies of {copied[0].name!r} "
+            "would diverge. Give a scalar the shape (1,) and a table sparse=False, or use --pattern allreduce."
         )
     if reassigns := facts.side_effects.moves_parameter or facts.side_effects.reassigns_parameter:
         raise Incompatible(f"{reassigns}, but {pattern} keeps using the original storage: {WRITE_IN_PLACE}")

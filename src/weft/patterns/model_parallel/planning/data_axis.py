@@ -19,7 +19,7 @@ from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.layout import DATA
 from weft.patterns.model_parallel.planning.axis_plan import AxisPlan, Traffic
-from weft.patterns.model_parallel.planning.model_split import trainable
+from weft.patterns.model_parallel.planning.model_split import dense, trainable
 from weft.plan import LinkPlan
 from weft.utils.name_lists import summarize_names
 
@@ -81,7 +81,7 @@ class ReplicaPlan(AxisPlan):
     def traffic(self, params: Sequence[ParamFact], bytes_for: BytesFor, transport: str, steps: int = 0) -> Traffic:
         """Return the traffic after a codec's warm-up, or its mean over the first ``steps`` steps."""
         split = self.split
-        trained = trainable(params)
+        trained = dense(trainable(params))
         if split.sums_in_place(transport):
             bytes_for = ring_all_reduce_bytes
         if split.codec == NONE:

@@ -14,10 +14,11 @@ from weft.utils.name_lists import summarize_names
 class ShardingFacts(FamilyFacts, frozen=True, kw_only=True):
     """The blocks of a model, and how FSDP gathers them."""
 
-    block_bytes: dict[str, int] = {}  # parameter bytes, by block
+    block_bytes: dict[str, int] = {}  # the bytes of the parameters that each block gathers
     is_small: bool = False  # the model is gathered at once because of its size, so block_bytes is empty
-    evaluates_outside_blocks: bool = False  # the evaluation uses a block's parameters without calling the block
-    skippable_lists: list[str] = []  # the lists of blocks in which the model may skip some at random
+    calls: list[str] = []  # the blocks that the loss has called in the preflight, in order and with repetitions
+    used_outside: list[str] = []  # the blocks' parameters that are gathered with those outside any block
+    changed_in_place: list[str] = []  # the blocks that change an input, or return a view that is then changed
     gathered_in_half: list[str] = []  # the float32 parameters that are gathered in gather_dtype
     gather_dtype: str = "bfloat16"
 

@@ -10,7 +10,7 @@ from weft.engine.pattern import CommGroup
 from weft.patterns.model_parallel.planning.axis_plan import AxisPlan, bookkeeping_bytes
 from weft.patterns.model_parallel.planning.data_axis import ReplicaPlan
 from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
-from weft.patterns.model_parallel.planning.model_split import ModelSplit, trainable
+from weft.patterns.model_parallel.planning.model_split import ModelSplit, dense, trainable
 from weft.patterns.model_parallel.planning.pipeline_axis import PipelinePlan
 from weft.patterns.model_parallel.planning.sharding_axis import ShardingPlan
 from weft.patterns.model_parallel.planning.tensor_axis import TensorPlan
@@ -49,11 +49,16 @@ def link_plans(split: ModelSplit, config: Config, bytes_for: BytesFor, transport
     """Return the plan's description of each link: its members, payload and bytes per step."""
     if config.workers == 1:
         return []
+    what = "weights, losses, stop flags"
+    if split.facts.model.running:
+        what += ", running buffers"
+    if any(p.sparse for p in split.facts.model.params):
+        what += "; plus the touched rows of sparse parameters (not counted)"
     among_all = LinkPlan(
         members=f"{config.workers} workers",
         transport=transport,
         bytes_per_step=_bytes_among_all(split, bytes_for),
-        what="weights, losses, stop flags" + (", running buffers" if split.facts.model.running else ""),
+        what=what,
     )
     return [among_all, *(link for axis in axes_of(split) for link in axis.links(config, bytes_for, transport))]
 
@@ -88,14 +93,14 @@ def _memory_at(split: ModelSplit, pipeline_rank: int, transport: str) -> dict[st
     memory = {
         "parameters": split.held_bytes(params),
         "gathered": 0,
-        "gradients": trained,
+        "gradients": split.held_bytes(dense(trainable(params))),
         "optimizer": split.facts.optimizer.state_bytes * trained // model.trainable_bytes,
         "activations": _activation_bytes(split, pipeline_rank),
         "temporaries": overhead,
         "buffers": model.buffer_bytes,
     }
     for axis in axes_of(split):
-        for purpose, nbytes in axis.memory(params, transport).items():
+        for purpose, nbytes in axis.memory(dense(params), transport).items():
             if purpose not in memory:
                 memory = {purpose: 0} | memory  # the plan lists it first
             memory[purpose] += nbytes

@@ -85,10 +85,12 @@ class ModelSplit:
     def duplicated_params(self) -> set[str]:
         """The names of the parameters that several workers of the same replica hold.
 
-        This applies to parameters used by stages on different workers, and to those that tensor parallelism does not
-        split.
+        This applies to parameters used by stages on different workers, and to those that tensor parallelism or
+        sharding does not split.
         """
         names = {p.name for p in self.tied_params}
+        if self.layout.sharded > 1:
+            names |= {p.name for p in self.facts.model.params if p.sparse or not p.shape}
         if self.layout.tensor > 1:
             names |= {p.name for p in self.facts.model.params} - self._tensor_dims.keys()
         return names
@@ -122,7 +124,8 @@ class ModelSplit:
 
     def _divisions(self, p: ParamFact) -> Iterator[tuple[int, int]]:
         """Yield the dimension and the number of parts, for each axis that divides ``p``."""
-        yield 0, self.layout.sharded
+        if not p.sparse:
+            yield 0, self.layout.sharded
         if p.name in self._tensor_dims:
             yield self._tensor_dims[p.name], self.layout.tensor
 
@@ -153,3 +156,8 @@ class ModelSplit:
 
 def trainable(params: Sequence[ParamFact]) -> list[ParamFact]:
     return [p for p in params if p.trainable]
+
+
+def dense(params: Sequence[ParamFact]) -> list[ParamFact]:
+    """Leave out the tables with sparse gradients, which the axes neither divide nor send."""
+    return [p for p in params if not p.sparse]

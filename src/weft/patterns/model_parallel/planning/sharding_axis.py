@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.cost import BytesFor, all_gather_bytes, pipelined_transport, reduce_scatter_bytes
 from weft.engine.facts import Facts, ParamFact
@@ -13,8 +14,9 @@ from weft.engine.pattern import CommGroup
 from weft.patterns.model_parallel.layout import SHARDED
 from weft.patterns.model_parallel.planning.axis_plan import AxisPlan, Traffic, bypassing_link
 from weft.patterns.model_parallel.planning.facts import ShardingFacts
-from weft.patterns.model_parallel.planning.model_split import IN_FLIGHT_BYTES, trainable
+from weft.patterns.model_parallel.planning.model_split import IN_FLIGHT_BYTES, dense, trainable
 from weft.plan import LinkPlan
+from weft.utils.name_lists import summarize_names
 
 BLOCKS = "blocks"  # the group on which FSDP's collectives overlap with computing
 COLLECTIVE_S = 0.5e-3  # CPU time of FSDP's hooks and copies per collective, regardless of its size
@@ -29,7 +31,9 @@ class ShardingPlan(AxisPlan):
 
     def _by_block(self, params: Sequence[ParamFact]) -> list[list[ParamFact]]:
         """Return ``params`` for each block that has some of them."""
-        blocks = ([p for p in params if p.name.startswith(f"{name}.")] for name in self.sharding.block_bytes)
+        outside = set(self.sharding.used_outside)
+        inside = [p for p in params if p.name not in outside]
+        blocks = ([p for p in inside if p.name.startswith(f"{name}.")] for name in self.sharding.block_bytes)
         return [block for block in blocks if block]
 
     def _sizes(self, params: Sequence[ParamFact]) -> tuple[int, int, int]:
@@ -61,6 +65,7 @@ class ShardingPlan(AxisPlan):
     def traffic(self, params: Sequence[ParamFact], bytes_for: BytesFor, transport: str) -> Traffic:
         bytes_for, transport = bypassing_link(bytes_for, transport)
         split = self.split
+        params = dense(params)
         gathered = self.sharding.as_gathered(params)
         shard_bytes = split.held_bytes(gathered)
         gathers = 1
@@ -114,12 +119,24 @@ class ShardingPlan(AxisPlan):
                 f"Parameters are gathered block by block: {len(names)} blocks ({shown}). Parameters outside them are "
                 "gathered once per step."
             )
-        else:
+        elif not self.sharding.used_outside:
             yield "The model has no blocks, so it is gathered in full at every step. Define blocks(model) on the task."
+        if outside := set(self.sharding.used_outside):
+            nbytes = sum(p.nbytes for p in self.sharding.as_gathered(self.facts.model.params) if p.name in outside)
+            yield (
+                f"{format_size(nbytes)} of the blocks' parameters stay gathered during each pass, because the loss "
+                f"needs them outside their block: {summarize_names(self.sharding.used_outside)}."
+            )
+        if tables := [p.name for p in self.facts.model.params if p.sparse]:
+            yield (
+                f"Each worker keeps all of {summarize_names(tables)}, and sends only the rows of the sparse gradients. "
+                "To divide the tables, use --pattern ps."
+            )
 
 
 def without_unknown_gathers(memory: dict[str, int], facts: Facts) -> dict[str, int]:
     """Omit the gathered parameters if no blocks are known, as after a preflight that has run out of memory."""
-    if ShardingFacts.of(facts).block_bytes:
+    sharding = ShardingFacts.of(facts)
+    if sharding.block_bytes or sharding.used_outside:
         return memory
     return {purpose: nbytes for purpose, nbytes in memory.items() if purpose != "gathered"}

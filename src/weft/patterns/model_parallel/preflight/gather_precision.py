@@ -19,7 +19,7 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.side_effects import preserve_model_state
 from weft.patterns.model_parallel.planning.facts import ShardingFacts
-from weft.patterns.model_parallel.preflight.parameter_checks import check_results
+from weft.patterns.model_parallel.preflight.block_usage import trace_usage
 from weft.utils.manual_pages import with_page
 from weft.utils.tracebacks import one_line
 
@@ -37,6 +37,7 @@ def with_half_gathers(
     model = tried.model
     dtype = getattr(torch, dtype_name)
     abridgement = Abridgement.of(model)
+    sharding = ShardingFacts.of(facts)
     is_only_cast: dict[int, bool] = {}  # by storage, which a parameter shares with its views
 
     class Uses(TorchDispatchMode):
@@ -62,7 +63,7 @@ def with_half_gathers(
             params = {
                 name: p
                 for name, p in model.named_parameters()
-                if p.dtype == torch.float32 and is_only_cast.get(p.untyped_storage().data_ptr())
+                if p.dtype == torch.float32 and p.dim() and is_only_cast.get(p.untyped_storage().data_ptr())
             }
             # The trace misses code that reads a parameter's dtype, so try the result.
             rounded = {id(p): nn.Parameter(p.to(dtype), p.requires_grad) for p in params.values()}
@@ -70,14 +71,22 @@ def with_half_gathers(
                 with abridgement.saved_bytes() as saved:
                     torch.testing.assert_close(run(), expected, rtol=1e-4, atol=0, msg="the loss changes")
                 if reshards:  # the backward pass now reads the parameters instead of autocast's copies
-                    check_results(tried.task, model, loss)
+                    check_backward(model, sharding, loss)
     except Exception as error:
         text = (
             f"Parameters are gathered in float32, which doubles that traffic, because a trial with {dtype_name} failed "
             f"({one_line(error)}). The result is not affected."
         )
         return facts.with_warnings(with_page(text, "mixed_precision"))
-    sharding = replace(ShardingFacts.of(facts), gather_dtype=dtype_name, gathered_in_half=abridgement.extend(params))
+    sharding = replace(sharding, gather_dtype=dtype_name, gathered_in_half=abridgement.extend(params))
     return facts.with_family(sharding).with_profile(
         activation_bytes=saved.total * tried.local_batch // tried.microbatch
     )
+
+
+def check_backward(model: nn.Module, sharding: ShardingFacts, loss: Callable[[], Tensor]) -> None:
+    """Raise ValueError if the backward pass would need a block before FSDP has gathered it again."""
+    blocks = {name: model.get_submodule(name) for name in sharding.block_bytes}
+    usage = trace_usage(model, blocks, loss, True, sharding.changed_in_place, sharding.used_outside)
+    if usage.exposed:
+        raise ValueError(f"the backward pass would need block {min(usage.exposed)!r} too early")

@@ -69,7 +69,7 @@ def check_optimizer(tried: TriedTask, facts: Facts, layout: MeshLayout) -> None:
     if layout.tensor > 1:
         guard_addresses()  # the optimizer may have kernels too
     if (degree := max(layout.tensor, layout.sharded)) > 1:
-        check_sharded_optimizer(task, model, degree)
+        check_sharded_optimizer(task, model, degree, tried.step.sparse)
     if layout.pipeline > 1:
         check_frozen(task, model)
         check_independent_updates(task, model)

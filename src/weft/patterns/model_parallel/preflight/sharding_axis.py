@@ -1,4 +1,4 @@
-"""The preflight of the ``sharded`` axis, which checks that FSDP gathers each parameter before it is used."""
+"""The preflight of the ``sharded`` axis, which decides when FSDP gathers each parameter."""
 
 from __future__ import annotations
 
@@ -7,62 +7,57 @@ from functools import partial
 
 from torch import Tensor
 
-from weft.engine.evaluation.metrics import first_evaluation
 from weft.engine.facts import Facts
-from weft.engine.preflight.tried_task import TriedTask
-from weft.errors import TaskError
-from weft.patterns.model_parallel.base import SplitPattern
+from weft.engine.preflight.abridgement import Abridgement
 from weft.patterns.model_parallel.planning.facts import ShardingFacts
+from weft.patterns.model_parallel.preflight.block_usage import trace_usage
 from weft.patterns.model_parallel.preflight.gather_precision import with_half_gathers
-from weft.patterns.model_parallel.preflight.parameter_checks import (
-    check_modes,
-    check_results,
-    check_uses,
-)
+from weft.patterns.model_parallel.preflight.parameter_checks import check_modes
 from weft.patterns.model_parallel.preflight.split_trial import SplitTrial
 from weft.patterns.model_parallel.sharding.blocks import is_gathered_at_once
-from weft.patterns.model_parallel.sharding.random_skips import skippable_lists
 
 
 def learn(trial: SplitTrial, facts: Facts) -> Facts:
     pattern = trial.pattern
     tried = trial.tried
-    is_small = is_gathered_at_once(tried.task, tried.model, tried.config.grain_bytes)
     check_modes(tried.task, tried.model)
-    skippable = [] if is_small else trial.probe_loss(partial(skippable_lists, tried.model, trial.blocks), trial.few)
-    # More examples reach more branches of the loss.
-    trial.probe_loss(partial(check_sharded_loss, pattern, tried, facts), tried.first_examples)
-    sharding = ShardingFacts(
-        block_bytes={} if is_small else ShardingFacts.of(facts).block_bytes,
-        is_small=is_small,
-        skippable_lists=skippable,
-        evaluates_outside_blocks=evaluates_outside_blocks(tried) and not is_small,
-    )
+    if is_gathered_at_once(tried.task, tried.model, tried.config.grain_bytes):
+        sharding = ShardingFacts(is_small=True)
+    else:
+        # More examples reach more branches of the loss.
+        sharding = trial.probe_loss(partial(plan_gathers, trial, facts), tried.first_examples)
     facts = facts.with_family(sharding)
 
     options = pattern.step_options
     if not (options.uses_autocast and tried.config.gathers_bf16):
         return facts
-    reshards = pattern.reshard_after_forward and not is_small
     loss = trial.loss_of(tried.microbatch)
-    return with_half_gathers(options.autocast_dtype, tried, facts, loss, reshards)
+    return with_half_gathers(options.autocast_dtype, tried, facts, loss, pattern.reshard_after_forward)
 
 
-def check_sharded_loss(pattern: SplitPattern, tried: TriedTask, facts: Facts, loss: Callable[[], Tensor]) -> None:
-    """Check that FSDP would have each parameter gathered whenever ``loss`` or its backward pass needs it."""
-    check = partial(check_uses, tried.task, tried.model, loss, freezes=bool(facts.side_effects.freezes_parameter))
-    if pattern.reshard_after_forward:  # one forward pass serves both checks
-        check_results(tried.task, tried.model, partial(check, stays=False))
-    else:
-        check(stays=True)
+def plan_gathers(trial: SplitTrial, facts: Facts, loss: Callable[[], Tensor]) -> ShardingFacts:
+    """Decide which parameters each block gathers. All others stay gathered while ``loss`` and its backward pass run."""
+    model = trial.tried.model
+    abridgement = Abridgement.of(model)
+    trace = partial(trace_usage, model, trial.blocks, loss, trial.pattern.reshard_after_forward)
+    usage = trace()
 
+    # Copying a block's output is much cheaper than keeping the block gathered, so try that first.
+    suspects = usage.exposed
+    exposed = trace(suspects, usage.used_outside).exposed if suspects else set()
+    exposed_params = {p for name in abridgement.extend(exposed) for p in trial.blocks[name].parameters()}
+    sharded = {p.name for p in facts.model.params if p.shape and not p.sparse}
+    names = {p: name for name, p in model.named_parameters() if name in sharded}
+    outside = {p for p, name in names.items() if name in usage.used_outside or p in exposed_params}
 
-def evaluates_outside_blocks(tried: TriedTask) -> bool:
-    """Return True if the evaluation uses a block's parameters without calling the block."""
-    try:
-        for batch in tried.evaluation.batches:
-            evaluate = partial(first_evaluation, tried.task, tried.model, batch)
-            check_uses(tried.task, tried.model, evaluate, stays=False, has_root=True)
-    except TaskError:
-        return True
-    return False
+    full_size = abridgement.full_size(model.named_parameters())
+    block_bytes = {}
+    for block_name, block in trial.blocks.items():
+        if own := [names[p] for p in block.parameters() if p in names and p not in outside]:
+            block_bytes[block_name] = sum(full_size[name].nbytes for name in own)
+    return ShardingFacts(
+        block_bytes=block_bytes,
+        calls=[name for name in usage.calls if name in block_bytes],
+        used_outside=[name for p, name in names.items() if p in outside],
+        changed_in_place=[name for name in block_bytes if abridgement.source(name) in suspects | usage.changing_inputs],
+    )

@@ -12,17 +12,18 @@ from torch.distributed.tensor import DTensor
 from weft.comm.link import Link, SoloLink, all_gather_object
 from weft.comm.torch_distributed.stream_queue import bounded_groups
 from weft.config import COMMON_PART, part_of
+from weft.engine.gradients.collected_gradients import dense
 from weft.engine.gradients.flat_buffers import FlatBuffers
 from weft.engine.training.compressed_buffers import STATE, CompressedBuffers, make_buffers
 from weft.engine.training.gradient_all_reduce import NO_CHECKS, GradientAllReduce, RunningBuffers, StepChecks
-from weft.engine.update import ClipNorm, Dense, Update, multiply
+from weft.engine.update import ClipNorm, Dense, SparseEntry, Update, multiply
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.dtensors import full_tensor, local, placed_like
 from weft.patterns.model_parallel.layout import PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
-from weft.patterns.model_parallel.sharding.gather_log import SAME_BLOCKS, explain_mismatch
+from weft.patterns.model_parallel.sharding.gather_log import explain_mismatch
 from weft.resilience.checkpoint import materialize
 from weft.utils.manual_pages import with_page
 
@@ -74,9 +75,8 @@ class SplitMean(GradientAllReduce):
         self.mesh_position = position
         #: The parameters whose gradients are summed over each link. The links have the same order on all workers.
         self.summed_over: dict[Link, set[str]] = {}
-        for name in replica.names:
+        for name in (name for name in replica.names if name not in replica.sparse):
             self.summed_over.setdefault(position.replicas_of(name), set()).add(name)
-        self.shard_groups = position.layout.groups(SHARDED)
         self.sums_in_place = replica.split.sums_in_place(position.link.transport)
         super().__init__(replica, position.link, ranks, compress=replica.split.codec, checks=checks)
 
@@ -121,19 +121,13 @@ class SplitMean(GradientAllReduce):
         assert self.flat is not None
         replica = self.replica
         layout = self.replica.mesh_position.layout
-        order = torch.zeros(self.link.world, dtype=torch.float64)
-        order[self.link.rank] = sum(axis.gather_order for axis in replica.axes)
+        # The terms of the workers that shard one replica cancel if their hashes are equal.
+        factor = 1 if replica.mesh_position.place[SHARDED] else 1 - layout.sharded
+        order = torch.tensor([factor * sum(axis.gather_order for axis in replica.axes)], dtype=torch.float64)
         with explain_mismatch(layout):
             self.link.all_reduce_on_stream([*beside, order])
-        by_rank = order.tolist()
-        for group in self.shard_groups:
-            if len({by_rank[rank] for rank in group}) > 1:
-                ranks = tuple(self.ranks[rank] for rank in group)
-                raise Mismatch(
-                    f"Workers {list(ranks)} ran different blocks of the model in step {replica.step + 1}. "
-                    f"{SAME_BLOCKS}.",
-                    ranks,
-                )
+            if order.item():
+                raise Mismatch(f"They have gathered or reduced different blocks in step {replica.step + 1}.")
         for link, flat in self.flat.by_link.items():
             if flat.views and not replica.scaler.has_overflow:
                 flat.all_reduce(link, [], replica.step)
@@ -143,10 +137,14 @@ class SplitMean(GradientAllReduce):
         replica = self.replica
         views = self.flat.views
         gradients: dict[str, Tensor] = {}
+        tables: dict[str, SparseEntry] = {}
         for name, p in replica.params.items():
             if not presence[self.position[name]]:
                 continue
             entry = update.entries.get(name)
+            if isinstance(entry, SparseEntry):
+                tables[name] = self._gather(name, entry, correction)
+                continue
             local_gradient = entry.tensor if isinstance(entry, Dense) else placed_like(torch.zeros_like(local(p)), p)
             gradients[name] = placed_like(views[name], local_gradient) if name in views else local_gradient
         if self.sums_in_place and not self.mesh_position.is_hybrid:
@@ -156,15 +154,17 @@ class SplitMean(GradientAllReduce):
         multiply([local(gradient) for n, gradient in gradients.items() if n not in views], correction)
         for clip in replica.chain:
             if isinstance(clip, ClipNorm):
-                clip.norm = gradient_norm(gradients, self.mesh_position)
+                clip.norm = gradient_norm(
+                    gradients | {n: rows.values for n, rows in tables.items()}, self.mesh_position
+                )
         are_plain = replica.optimizer_shards.are_plain
         entries = {n: Dense(local(gradient) if are_plain else gradient) for n, gradient in gradients.items()}
-        return Update(cast(Any, entries), sum(replica.report.weights), update.version)
+        return Update(cast(Any, entries | tables), sum(replica.report.weights), update.version)
 
     def whole(self, update: Update) -> Iterator[tuple[str, Tensor]]:
         replica = self.replica
         position = self.replica.mesh_position
-        stage_gradients = dict(dense_tensors(update))
+        stage_gradients = {name: dense(entry) for name, entry in update.entries.items()}
         row = position.link_on(PIPELINE)
         facts = {p.name: p for p in replica.ctx.facts.model.params}
         names_by_stage = all_gather_object(row, list(stage_gradients))

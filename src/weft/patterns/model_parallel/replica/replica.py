@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 from torch import Tensor
 
-from weft.comm.link import Link
 from weft.engine.evaluation.validation import Validation
 from weft.engine.feed.shared_batches import SharedBatches
 from weft.engine.model.batch_placement import place_model
@@ -19,6 +18,7 @@ from weft.engine.state.model_state import ModelState, first_names
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
+from weft.engine.step.global_batch.group import BatchGroup
 from weft.engine.training.hook_access import guarding_state
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update, gradient_transforms
@@ -161,8 +161,13 @@ class SplitReplica(Replica):
         self.set_model(model, type(self.task).__name__)
         return names
 
-    def _batch_links(self) -> list[Link]:
-        return [self.mesh_position.link_on(SHARDED), self.mesh_position.link_on(DATA)]
+    def _make_batch_group(self) -> BatchGroup:
+        def prepare() -> None:
+            for axis in self.axes:
+                axis.before_batch_collective()
+
+        links = [self.mesh_position.link_on(SHARDED), self.mesh_position.link_on(DATA)]
+        return BatchGroup(self.ctx.facts.global_batch, links, prepare)
 
     def _make_hooks(self) -> TaskHooks:
         return SplitTaskHooks(self, self.axes, self.sliced_state, self.has_own_optimizer)

@@ -13,25 +13,24 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from weft.comm.background_collectives import BackgroundCollectives
-from weft.engine.model.blocks import find_blocks
 from weft.patterns.model_parallel.axis import Axis, AxisSetup
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.layout import DATA, SHARDED
 from weft.patterns.model_parallel.planning.facts import ShardingFacts
 from weft.patterns.model_parallel.planning.sharding_axis import BLOCKS
+from weft.patterns.model_parallel.sharding.blocks import in_call_order
 from weft.patterns.model_parallel.sharding.collective_order import CollectiveOrder
-from weft.patterns.model_parallel.sharding.fsdp_evaluation import GatherOnDemand
-from weft.patterns.model_parallel.sharding.fsdp_hooks import (
-    Sharder,
-    finalize_with_backward,
-    forget_forward,
-    keep_gathered_during_backward,
-)
+from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder, forget_forward
 from weft.patterns.model_parallel.sharding.fsdp_layout import gather_in, link_requires_grad, reshard_all
 from weft.patterns.model_parallel.sharding.fsdp_overlap import Overlap
+from weft.patterns.model_parallel.sharding.fsdp_root import FSDPRoot
+from weft.patterns.model_parallel.sharding.in_place_changes import (
+    allow_in_place_changes,
+    copy_views,
+    ignore_view_warning,
+)
 from weft.patterns.model_parallel.sharding.local_gather import LocalGather
-from weft.patterns.model_parallel.sharding.random_skips import block_lists
-from weft.patterns.model_parallel.sharding.skipped_blocks import loss_with_stand_ins
+from weft.patterns.model_parallel.sharding.replicated_parameters import ReplicatedParameters
 
 
 class ShardingAxis(Axis):
@@ -41,9 +40,8 @@ class ShardingAxis(Axis):
         position = self.position
         self.facts = ShardingFacts.of(ctx.facts)
         self.link = position.link_on(SHARDED)
-        self.root = cast(FSDPModule, self.model)
-        self.blocks = {} if self.facts.is_small else find_blocks(ctx.task, self.model)
-        self.skippable = [block_lists(self.model, self.blocks)[name] for name in self.facts.skippable_lists]
+        self.all_peers = ctx.link if position.is_hybrid else self.link  # the workers that share FSDP's collectives
+        self._is_training = False
         gathers_remotely = ctx.facts.machines.between_hosts and setup.split.spans_hosts(SHARDED)
         self._originals = setup.originals() if gathers_remotely and self.worker.split_check.is_due else None
 
@@ -53,7 +51,7 @@ class ShardingAxis(Axis):
         else:
             self.sharder = Sharder(setup.mesh[SHARDED], reshard)
         if ctx.link.transport == "nccl":
-            order = CollectiveOrder(self.link, ctx.link if position.is_hybrid else self.link)
+            order = CollectiveOrder(self.link, self.all_peers)
             self.sharder.order = setup.cleanup.enter_context(closing(order))
         if BLOCKS in ctx.groups:
             collectives = BackgroundCollectives(ctx.groups[BLOCKS], sums_like=ctx.link.transport)
@@ -61,14 +59,33 @@ class ShardingAxis(Axis):
             self.background_groups = [BLOCKS]
 
     def apply(self, inner: Callable[[nn.Module], None], model: nn.Module) -> None:
-        self.sharder.apply(model, map(model.get_submodule, self.blocks), prepare=inner)
+        facts = self.facts
+        sparse = [p.name for p in self.ctx.facts.model.params if p.sparse]
+        blocks = {name: model.get_submodule(name) for name in facts.block_bytes}
+        self.sharder.apply(
+            model, blocks.values(), prepare=inner, outside=facts.used_outside, replicated=sparse
+        )
         link_requires_grad(model)
-        gather_in(self.facts.gather_dtype, model, self.facts.gathered_in_half)
-        if not self.blocks:
-            keep_gathered_during_backward(model)
-        if self.skippable:
-            # The stand-in for a last block precedes the root's backward pass, which would prefetch that block again.
-            self.root.set_modules_to_backward_prefetch([self.root])
+        gather_in(facts.gather_dtype, model, facts.gathered_in_half)
+        links = [self.link, self.position.link_on(DATA)] if self.position.is_hybrid else [self.link]
+        self.replicated = ReplicatedParameters(model, sparse, links)
+
+        calls = [blocks[name] for name in facts.calls]
+        checked_classes = set(map(type, calls))
+        for name, block in blocks.items():
+            if name in facts.changed_in_place or type(block) not in checked_classes:
+                allow_in_place_changes(block)
+            elif name not in facts.calls:
+                block.register_forward_hook(copy_views, prepend=True)
+        for module in (model, *calls):
+            ignore_view_warning(module)
+        self.root = FSDPRoot(
+            model,
+            self.sharder,
+            self.all_peers,
+            blocks=[blocks[name] for name in in_call_order(list(blocks), facts.calls)],
+            calls=None if self.ctx.facts.global_batch.is_used else calls,  # they lack the meetings in between
+        )
         if self._originals is not None:
             self.sharder.substitute = LocalGather(self.link, model, self._originals)
 
@@ -80,26 +97,32 @@ class ShardingAxis(Axis):
     def begin_step(self) -> None:
         self.sharder.log.begin()
 
-    def training(self) -> AbstractContextManager[Any]:
-        return self.sharder.order.training() if self.sharder.order else nullcontext()
+    @contextmanager
+    def training(self) -> Iterator[None]:
+        self._is_training = True
+        with self.sharder.order.training() if self.sharder.order else nullcontext():
+            yield
+        self._is_training = False
+        self.replicated.sum_gradients()
 
     def before_forward(self) -> None:
         if self.sharder.overlap is not None:
             self.sharder.overlap.begin()
 
     def loss(self, inner: Callable[[Any], Tensor], batch: Any) -> Tensor:
-        loss = loss_with_stand_ins(self.skippable, self.ctx.device, lambda: full_tensor(inner(batch)))
-        if loss.requires_grad:
-            finalize_with_backward(self.model, loss)
-        return loss
+        return self.root.loss(lambda: full_tensor(inner(batch)), self._is_training)
+
+    def before_batch_collective(self) -> None:
+        self.root.meet()
 
     @contextmanager
     def backward(self, is_last: bool, has_examples: bool) -> Iterator[None]:
         sharder = self.sharder
         sharder.log.counting = has_examples
         if self.position.is_hybrid:
-            self.root.set_requires_all_reduce(is_last)
-        yield
+            cast(FSDPModule, self.model).set_requires_all_reduce(is_last)
+        with self.replicated.backward(has_examples, sharder.log.used):
+            yield
         if sharder.overlap is not None:
             sharder.overlap.end()
         if sharder.order is not None:
@@ -123,7 +146,7 @@ class ShardingAxis(Axis):
     # Between steps
 
     def evaluating(self) -> AbstractContextManager[Any]:
-        return GatherOnDemand(self.model, self.link).serving(self.facts.evaluates_outside_blocks)
+        return self.root.evaluating()
 
     def release(self) -> None:
         reshard_all(self.model)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, cast
@@ -17,7 +18,7 @@ from torch.distributed.fsdp import FSDPModule
 from weft.comm.link import Link
 from weft.cost import ring_all_reduce_bytes
 from weft.patterns.model_parallel.sharding.collective_order import CollectiveOrder
-from weft.patterns.model_parallel.sharding.fsdp_layout import fsdp_groups, shard_module
+from weft.patterns.model_parallel.sharding.fsdp_layout import fsdp_groups, shard_module, unsharded_parameters
 from weft.patterns.model_parallel.sharding.fsdp_overlap import Overlap, OverlappedScatter
 from weft.patterns.model_parallel.sharding.gather_log import GatherLog
 
@@ -62,19 +63,28 @@ class Sharder:
         model: nn.Module,
         blocks: Iterable[nn.Module],
         prepare: Callable[[nn.Module], None] = lambda part: None,
-        reshard_root: bool | None = None,
+        reshard_root: bool = False,
+        outside: Collection[str] = (),
+        replicated: Collection[str] = (),
     ) -> None:
         """Shard each of the ``blocks``, and then the rest of ``model``, in place.
 
         Args:
             prepare: Receives each block and finally the model, just before it is sharded.
-            reshard_root: Like ``reshard``, for the parameters outside the blocks. None leaves it to FSDP.
+            reshard_root: Like ``reshard``, for the parameters outside the blocks.
+            outside: The names of parameters that count as outside the blocks, although a block has them.
+            replicated: The names of parameters that are not sharded. Scalars never are.
         """
+
+        def shard(module: nn.Module, excluded: Iterable[str], reshard: bool) -> None:
+            prepare(module)
+            left = set(map(model.get_parameter, excluded))
+            params = [p for p in unsharded_parameters(module) if p not in left]
+            shard_module(module, params, mesh=self.mesh, reshard_after_forward=reshard)
+
         for block in blocks:
-            prepare(block)
-            shard_module(block, mesh=self.mesh, reshard_after_forward=self.reshard)
-        prepare(model)
-        shard_module(model, mesh=self.mesh, reshard_after_forward=reshard_root)
+            shard(block, [*outside, *replicated], self.reshard)
+        shard(model, replicated, reshard_root)
         # Workers may use different parameters of a block, but all must reduce the same set of gradients.
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
         if self.replicas is not None:
@@ -95,30 +105,30 @@ class Sharder:
         """Hook all sharded blocks of ``model``. On GPUs, FSDP keeps its own buffers and streams."""
         is_cpu = all(p.is_cpu for p in model.parameters())
         scratch = ScratchBuffer() if is_cpu and self.overlap is None else None
-        for k, module in enumerate(model.modules()):
+        numbers = itertools.count()
+        for module in model.modules():
             if not isinstance(module, FSDPModule):
                 continue
             state = module._get_fsdp_state()
-            groups = state._fsdp_param_groups
-            for group in groups:
-                vars(group)["post_backward"] = partial(self._reduce, k, state, group.fsdp_params, group.post_backward)
-            params = [param for group in groups for param in group.fsdp_params]
-            module.set_custom_all_gather(cast(Any, LoggedGather(scratch, self, k, params)))
+            for group in state._fsdp_param_groups:
+                k = next(numbers)
+                vars(group)["post_backward"] = partial(self._reduce, k, state, group, group.post_backward)
+                # The public setters reject a module with several groups.
+                group._all_gather_comm = cast(Any, LoggedGather(scratch, self, k, group.fsdp_params))
+                if scratch is not None:
+                    group._reduce_scatter_comm = cast(Any, ScatterThroughScratch(scratch))
+                if self.overlap is not None:
+                    self.overlap.watch(group)
+                    group._reduce_scatter_comm = cast(Any, OverlappedScatter(self.overlap, group))
             # Each worker's gradient is already weighted by its examples, so the sum is the mean.
             module.set_gradient_divide_factor(1.0)
             module.set_force_sum_reduction_for_comms(True)
-            if scratch is not None:
-                module.set_custom_reduce_scatter(cast(Any, ScatterThroughScratch(scratch)))
-            if self.overlap is not None and groups:
-                (group,) = groups  # there are several only if parameters have different meshes
-                self.overlap.watch(group, partial(self.before_gather, k))
-                module.set_custom_reduce_scatter(cast(Any, OverlappedScatter(self.overlap, group)))
             if is_cpu:
                 # FSDP's own prefetching would hide nothing behind a synchronous collective, and Overlap looks further
                 # ahead. Telling a block to prefetch itself disables it.
                 module.set_modules_to_backward_prefetch([module])
 
-    def _reduce(self, block: int, state: Any, params: Sequence[Any], reduce: Callable[..., None], *unused: Any) -> None:
+    def _reduce(self, block: int, state: Any, group: Any, reduce: Callable[..., None], *unused: Any) -> None:
         """Wrap ``reduce``, FSDP's post-backward hook, which replaces missing gradients with zeros.
 
         This also resets the block's FSDP state to idle, which reentrant activation checkpointing needs. FSDP prepares
@@ -127,6 +137,7 @@ class Sharder:
         """
         from torch.distributed.fsdp._fully_shard._fsdp_common import TrainingState
 
+        params = group.fsdp_params
         self.before_reduction(gathered_gradients(params))
         if self.order is not None and (reduced := [index for index, p in enumerate(params) if is_reduced(p)]):
             self.order.check(hash((block, *reduced)))
@@ -140,9 +151,9 @@ def prepare_hybrid(model: nn.Module, replicas: Link) -> None:
     def count_bytes(gradients: Tensor) -> None:
         replicas.traffic.sent(ring_all_reduce_bytes(gradients.nbytes, replicas.world))
 
-    def reduce_all(params: Sequence[Any], reduce: Callable[..., None], *unused: Any) -> None:
+    def reduce_all(group: Any, trained: Sequence[bool], reduce: Callable[..., None], *unused: Any) -> None:
         # FSDP adds a step's micro-batches in one flat tensor, so freezing a parameter must not change its size.
-        for p in params:
+        for p in itertools.compress(group.fsdp_params, trained):
             if hasattr(p, "_unsharded_param") and not is_reduced(p):
                 p.unsharded_param.grad = torch.zeros_like(p.unsharded_param)
         reduce(*unused)
@@ -151,27 +162,8 @@ def prepare_hybrid(model: nn.Module, replicas: Link) -> None:
         if isinstance(module, FSDPModule):
             module.set_all_reduce_hook(count_bytes)
     for group in fsdp_groups(model):
-        trained = [p for p in group.fsdp_params if p.sharded_param.requires_grad]
-        vars(group)["post_backward"] = partial(reduce_all, trained, group.post_backward)
-
-
-def keep_gathered_during_backward(model: nn.Module) -> None:
-    """Make the root reduce its gradients and free its parameters only when the whole backward pass has ended.
-
-    By default, FSDP does so once the gradient reaches the model's input. That is too early if the input was computed
-    by one of the model's own layers.
-    """
-    for group in cast(FSDPModule, model)._get_fsdp_state()._fsdp_param_groups:
-        vars(group)["_register_post_backward_hook"] = lambda args, kwargs: (args, kwargs)
-
-
-def finalize_with_backward(model: nn.Module, loss: Tensor) -> None:
-    """Make FSDP finalize with the backward pass of ``loss``, and not with that of a reentrant checkpoint.
-
-    FSDP finalizes with the backward pass that first registers its callback.
-    """
-    root = cast(FSDPModule, model)._get_fsdp_state()
-    loss.register_hook(lambda grad: root._register_root_post_backward_final_callback())
+        trained = [p.sharded_param.requires_grad for p in group.fsdp_params]
+        vars(group)["post_backward"] = partial(reduce_all, group, trained, group.post_backward)
 
 
 def forget_forward(model: nn.Module) -> None:
@@ -183,20 +175,6 @@ def forget_forward(model: nn.Module) -> None:
             for group in module._get_fsdp_state()._fsdp_param_groups:
                 group._post_forward_indices.clear()
                 getattr(group.comm_ctx, "post_forward_order", []).clear()  # absent until the first forward pass
-
-
-def pass_through_hooks(block: nn.Module, tensor: Tensor) -> Tensor:
-    """Return a copy of ``tensor`` that has caused the collectives of ``block``, as its backward pass also will."""
-    state = cast(FSDPModule, block)._get_fsdp_state()
-    args, _ = state._pre_forward(block, (tensor,), {})
-    return cast(Tensor, state._post_forward(block, args, args[0].clone()))
-
-
-def collect_grad_tensors(output: Any) -> Sequence[Tensor]:
-    """Return the tensors of a block's ``output`` whose gradients make FSDP gather that block again."""
-    from torch.distributed.fsdp import _common_utils
-
-    return _common_utils.collect_grad_tensors(output)
 
 
 class ScratchBuffer:

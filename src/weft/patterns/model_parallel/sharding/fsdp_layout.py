@@ -1,37 +1,63 @@
-"""``fully_shard`` for parameters with their own memory layout or gather precision, which FSDP itself lacks."""
+"""``fully_shard`` for parameters with their own memory layout, dtype or gather precision, which FSDP itself lacks."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
 from torch.distributed.fsdp import FSDPModule, MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp._fully_shard import _fully_shard
 from torch.distributed.tensor import DTensor
 
+from weft.user_code.patching import wrapped
 
-def shard_module(module: nn.Module, **options: Any) -> None:
-    """Apply ``fully_shard`` with ``options``. The shards are contiguous, and gathered parameters keep their strides."""
-    strides = {
-        (owner, name): torch.empty_like(p, device="meta").stride()
-        for owner in module.modules()
-        for name, p in owner.named_parameters(recurse=False)
-        if not isinstance(p, DTensor)
-    }
-    for owner, name in strides:
-        p = owner.get_parameter(name)
+
+def shard_module(module: nn.Module, params: Sequence[nn.Parameter], **options: Any) -> None:
+    """Apply ``fully_shard`` with ``options`` to exactly ``params``, which may be inside of sharded submodules.
+
+    The shards are contiguous, and gathered parameters keep their strides.
+    """
+    plain = [p for p in params if not isinstance(p, DTensor)]
+    strides = {p: torch.empty_like(p, device="meta").stride() for p in plain}
+    for p in plain:
         p.data = p.data.contiguous()
-    fully_shard(module, **options)
+
+    def init_groups(init_group: Callable[..., None], state: Any, found: Any, *args: Any, **kwargs: Any) -> None:
+        for members in by_gradient_dtype(params):
+            init_group(state, members, *args, **kwargs)
+            for p, param in zip(members, state._fsdp_param_groups[-1].fsdp_params, strict=True):
+                if strides.get(p, param._contiguous_orig_stride) != param._contiguous_orig_stride:
+                    gather_with_strides(param, strides[p])
+
+    with wrapped(_fully_shard, "_init_param_group", init_groups):
+        fully_shard(module, ignored_params=set(module.parameters()) - set(params), **options)
     # With this flag, transformers runs the layers that LayerDrop should skip. generate needs it to stay in step.
     for each in module.modules():
         vars(each)["_is_fsdp_managed_module"] = hasattr(type(each), "generate")
-    for group in fsdp_groups(module):
-        for param in group.fsdp_params:
-            original = strides.get((param._module_info.module, param._module_info.param_name))
-            if original is not None and original != param._contiguous_orig_stride:
-                gather_with_strides(param, original)
+
+
+def unsharded_parameters(module: nn.Module) -> list[nn.Parameter]:
+    """Return the parameters of ``module`` that FSDP can shard and has not sharded yet, in the order that it uses."""
+    sharded = {param.sharded_param for group in fsdp_groups(module) for param in group.fsdp_params}
+
+    def children_first(owner: nn.Module) -> Iterator[nn.Parameter]:
+        for child in owner.children():
+            yield from children_first(child)
+        yield from owner.parameters(recurse=False)
+
+    return [p for p in dict.fromkeys(children_first(module)) if p.dim() and p not in sharded]
+
+
+def by_gradient_dtype(params: Sequence[nn.Parameter]) -> list[list[nn.Parameter]]:
+    """Divide ``params`` into as few groups as possible, given that FSDP reduces each group in one dtype."""
+    dtypes = list(dict.fromkeys(p.dtype for p in params if p.requires_grad))
+    groups: dict[int, list[nn.Parameter]] = {}
+    for p in params:
+        groups.setdefault(dtypes.index(p.dtype) if p.dtype in dtypes else 0, []).append(p)
+    return list(groups.values())
 
 
 def gather_with_strides(param: Any, strides: tuple[int, ...]) -> None:

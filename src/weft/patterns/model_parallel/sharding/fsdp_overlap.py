@@ -54,14 +54,15 @@ class Overlap:
         self.collectives = collectives
         self.is_active = False
         self.waited_s = 0.0
+        self._prefetches = True
         self._used: list[Any] = []  # FSDP's parameter groups, in the order in which this micro-batch has needed them
         self._expected: deque[Any] = deque()  # those that it has yet to need, if it repeats the previous one
         self._gather_bytes: dict[Any, int] = {}
         self._reductions: deque[Reduction] = deque()
 
-    def watch(self, group: Any, note_use: Callable[[], None]) -> None:
-        """Hook FSDP's parameter group ``group``. ``note_use`` is called whenever a pass takes its gathered values."""
-        vars(group)["wait_for_unshard"] = partial(self._use, group, group.wait_for_unshard, note_use)
+    def watch(self, group: Any) -> None:
+        """Hook FSDP's parameter group ``group``."""
+        vars(group)["wait_for_unshard"] = partial(self._use, group, group.wait_for_unshard)
         vars(group)["post_forward"] = partial(self._after_forward, group.post_forward)
         vars(group)["post_backward"] = partial(self._reduce, group, group.post_backward)
 
@@ -69,6 +70,13 @@ class Overlap:
         """Begin a micro-batch."""
         self.is_active = True
         self._expected = deque(self._used)
+        self._used = []
+        self._prefetches = True
+
+    def stop_prefetching(self) -> None:
+        """Prefetch nothing until the next micro-batch has ended, because the workers' orders differ in this one."""
+        self._prefetches = False
+        self._expected.clear()
         self._used = []
 
     def end(self) -> None:
@@ -84,11 +92,10 @@ class Overlap:
         future = self.collectives.all_gather(output.view(self.collectives.link.world, -1), shards)
         return PendingGather(partial(self._wait, future))
 
-    def _use(self, group: Any, wait_for_unshard: Callable[[], None], note_use: Callable[[], None]) -> None:
-        if not self.is_active or group._all_gather_result is None:
+    def _use(self, group: Any, wait_for_unshard: Callable[[], None]) -> None:
+        if not (self.is_active and self._prefetches) or group._all_gather_result is None:
             wait_for_unshard()
             return
-        note_use()
         self._used.append(group)
         self._gather_bytes[group] = group._all_gather_result.all_gather_output.nbytes
         self._advance_to(group)

@@ -1,4 +1,4 @@
-"""The log of a step's gathers, and the errors for workers that have run different blocks."""
+"""The log of a step's gathers, and the error for workers whose collectives differ."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from weft.errors import Mismatch
 from weft.patterns.model_parallel.layout import MeshLayout
 
 SAME_BLOCKS = (
-    "Workers gather a block's parameters collectively, so all of them must run the same blocks in each step, in "
-    "every replica. Move random or data-dependent choices into the block's forward (return x + keep * f(x)), have "
-    "the task's blocks(model) return the modules that contain experts instead of the experts, or use --pattern "
-    "allreduce"
+    "The workers have called the same blocks, but need different collectives for their gradients. That happens if "
+    "only some workers leave a parameter frozen when the loss returns. Freeze it on all workers, or use detach() "
+    "instead"
 )
 
 
@@ -36,7 +35,7 @@ class GatherLog:
 def explain_mismatch(layout: MeshLayout) -> Iterator[None]:
     """Add a hint to any ``Mismatch`` raised in this context, if parameters are sharded.
 
-    The likely cause of such an error is that the workers ran different blocks.
+    The likely cause of such an error is that the workers' backward passes differ.
     """
     try:
         yield

@@ -1,0 +1,41 @@
+"""A record of a forward pass, which tells whether several workers will need the same collectives in backward."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch._C._autograd import _get_sequence_nr
+from torch.distributed.fsdp._common_utils import collect_grad_tensors
+
+
+class PassSignature:
+    """The events of a forward pass. It keeps only the numbers of autograd's nodes, so that unused ones can be freed."""
+
+    def __init__(self) -> None:
+        self._events: list[tuple[tuple[int, ...], list[int]]] = []
+
+    def note(self, event: tuple[int, ...], values: Any = ()) -> None:
+        """Record ``event``. It also matters whether a gradient will reach one of the tensors in ``values``."""
+        nodes: list[Any] = [tensor.grad_fn for tensor in collect_grad_tensors(values)]
+        numbers = [node._sequence_nr() for node in nodes if node is not None]
+        if not torch.is_grad_enabled():  # the latest node may be a reentrant checkpoint, which repeats this call
+            numbers = [_get_sequence_nr() - 1]
+        self._events.append((event, numbers))
+
+    def digest(self, loss: Tensor) -> int:
+        reached = nodes_behind(loss)
+        return hash(tuple((event, not reached.isdisjoint(nodes)) for event, nodes in self._events))
+
+
+def nodes_behind(loss: Tensor) -> set[int]:
+    """Return the sequence numbers of the nodes that the backward pass of ``loss`` will run."""
+    pending: list[Any] = [loss.grad_fn] if loss.grad_fn is not None else []
+    seen = set(pending)
+    while pending:
+        for node, _ in pending.pop().next_functions:
+            if node is not None and node not in seen:
+                seen.add(node)
+                pending.append(node)
+    return {node._sequence_nr() for node in seen}
