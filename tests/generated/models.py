@@ -488,6 +488,28 @@ class AdapterSwitchedOff(WithAdapter):
         return super().logits(model, tokens) - 0.5 * reference
 
 
+class AdapterOnExperts(WithAdapter):
+    """peft adapts the router and the fused experts with parametrizations, which it registers in each forward pass."""
+
+    def build(self):
+        import peft
+        import transformers
+
+        config = transformers.MixtralConfig(
+            vocab_size=VOCABULARY,
+            hidden_size=WIDTH,
+            intermediate_size=WIDTH,
+            num_hidden_layers=DEPTH,
+            num_attention_heads=6,
+            num_key_value_heads=6,
+            num_local_experts=3,
+            experts_implementation="eager",  # grouped products do not support float64
+            use_cache=False,
+        )
+        adapter = peft.LoraConfig(r=2, target_modules="all-linear", task_type="CAUSAL_LM")
+        return peft.get_peft_model(transformers.MixtralForCausalLM(config), adapter)
+
+
 class Denoiser(Plain):
     """A diffusion transformer from diffusers, whose image has a channel for each token."""
 
@@ -812,6 +834,12 @@ MODELS = [
     Model("adapter", WithAdapter, imports=PEFT),
     Model(  # docs/pretrained.md#limits
         "disable_adapter", AdapterSwitchedOff, imports=PEFT, rejected=dict.fromkeys(PIPELINES, "runs 2 times")
+    ),
+    Model(
+        "adapter_on_experts",
+        AdapterOnExperts,
+        error=1e-4,  # Mixtral normalizes and routes in float32
+        imports=(*PEFT, "transformers.models.mixtral.modeling_mixtral"),
     ),
     Model("new_head", NewHead, has_parent=True, parent="plain"),
     Model("teacher", WithTeacher),

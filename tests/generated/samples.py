@@ -42,6 +42,8 @@ FULL = [
     "adapter,shards,mesh_pipeline,accumulate3,lengths,adam,export,named_sets",
     "disable_adapter,wds_ordered,wds.with_epoch,tensor,clip",
     "transformers,hf_table,hf.shard,hf.filter,hf.repeat,mesh_sharded,micro_tokens,adam,recompute,export",
+    "adapter_on_experts,sharded,adam,recompute,kill",
+    "adapter_on_experts,pipeline,accumulate3,export",
     "diffusers,sharded,adam,recompute,export",
     "new_head,weighted_sampler,adam,change_options",
     "teacher,hf_table,hf.take,tensor,accumulate3,lengths,clip,to_pipeline,step10,named_sets",

@@ -12,6 +12,7 @@ from weft.data.seeding import key_int
 from weft.engine.facts import Casting, GlobalBatchFacts
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.batch_placement import place_model
+from weft.engine.model.self_assignments import skip_self_assignments
 from weft.engine.model.task_device import assign_device
 from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.task import Task
@@ -20,6 +21,7 @@ from weft.task_support.progress import hiding_length_from_pickles, set_progress
 
 def begin_setup(task: Task, device: torch.device, **length: Any) -> None:
     """Give the task its device, and its progress before the first step. ``length`` has the totals that are known."""
+    skip_self_assignments()
     assign_device(task, device)
     set_progress(task, step=0, epoch=0, **length)
 

@@ -9,7 +9,7 @@ TRAINING = Feature(
         "_foreach_sub _foreach_sub_ _foreach_zero_ _amp_foreach_non_finite_check_and_unscale_",
         "torch:Tensor": "_backward_hooks _base _indices _post_accumulate_grad_hooks _values _version",
         "torch:ops.aten": "_grouped_mm _unsafe_view",
-        "torch._C": "DisableTorchFunction _current_autograd_node",
+        "torch._C": "DisableTorchFunction _current_autograd_node _has_storage",
         "torch._C._autograd": "_get_sequence_nr",
         "torch._C:_functions.AccumulateGrad": "_sequence_nr variable",
         "torch._ops": "OpOverload",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from operator import attrgetter
 
@@ -218,3 +218,14 @@ def leaves_of(result: Tensor) -> Iterator[Tensor]:
         if isinstance(leaf := getattr(node, "variable", None), Tensor):
             yield leaf
         left += [each for each, _ in node.next_functions]
+
+
+def restore_order(module: nn.Module, names: Iterable[str]) -> None:
+    """List the module's own parameters in the order of ``names``.
+
+    A parameter moves to the end when its parametrization is removed. If only some ranks have run that code, they would
+    visit the parameters in different orders.
+    """
+    for name in names:
+        if name in module._parameters:
+            module._parameters[name] = module._parameters.pop(name)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 import torch
@@ -14,7 +15,7 @@ from weft.engine.inspection.fingerprints import checksum
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.optimizer import unsaved_state_warning
 from weft.engine.side_effects import discard_buffer_writes
-from weft.engine.state.task_hooks import check_unwritten, digest_of, versions_of
+from weft.engine.state.task_hooks import VersionedData, check_unwritten, digest_of, versions_of
 from weft.errors import Incompatible
 from weft.task import Task
 from weft.task_support.members import HOOKS, STATE_HOOKS, double_call_warning, find_hook, tested_names, why_no_hook
@@ -121,7 +122,8 @@ def try_after_update(
     set_progress(task, step=1)
     with discard_buffer_writes(model), torch.no_grad():
         before = {} if pattern.capabilities.is_synchronous else versions_of(model, checksum)
-        after_update(model)
+        with VersionedData() if before else nullcontext():
+            after_update(model)
         if before:
             check_unwritten(task, pattern, before, versions_of(model, checksum))
     set_progress(task, step=0)

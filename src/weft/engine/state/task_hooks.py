@@ -20,6 +20,7 @@ from weft.engine.context import Resume
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.inspection.rng_state import optimizer_step_rng
 from weft.engine.model.saved_tensors import place_like
+from weft.engine.model.self_assignments import GET_DATA, SET_DATA, is_self_assignment
 from weft.engine.pattern import Pattern
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.step.global_batch.gather import gathering
@@ -35,9 +36,6 @@ TASK_STATE = "task_state"
 #: In the common part: for each rank, the first rank that has the same state.
 OWNERS = "task_state_owners"
 PART_PREFIX = "task-"
-
-GET_DATA = Tensor.data.__get__  # type: ignore[attr-defined]
-SET_DATA = Tensor.data.__set__  # type: ignore[attr-defined]
 
 
 def state_part(rank: int) -> str:
@@ -163,6 +161,8 @@ class VersionedData(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if func == GET_DATA:
             return args[0].detach()
+        if is_self_assignment(func, args):
+            return None if func == SET_DATA else args[0]
         if func == SET_DATA:
             torch.autograd.graph.increment_version(args[0])
         return func(*args, **(kwargs or {}))

@@ -19,6 +19,7 @@ from weft.comm.process_group_backend import process_groups
 from weft.engine.evaluation.metrics import evaluating
 from weft.engine.model.blocks import find_blocks
 from weft.engine.model.parameters import hooked_parameter
+from weft.engine.model.self_assignments import is_self_assignment
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters, replaced_parameters
@@ -121,6 +122,8 @@ def check_modes(task: Task, model: nn.Module) -> None:
 
     class Writes(TorchDispatchMode):
         def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+            if is_self_assignment(func, args):
+                return args[0]
             for argument, value in zip(func._schema.arguments, args, strict=False):
                 if argument.alias_info is not None and argument.alias_info.is_write and isinstance(value, Tensor):
                     written.extend(filter(None, [names.get(value.untyped_storage().data_ptr())]))

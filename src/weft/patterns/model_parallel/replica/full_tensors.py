@@ -13,7 +13,7 @@ from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.engine.model.deferred_init import tensors_of
-from weft.engine.state.task_hooks import GET_DATA, SET_DATA
+from weft.engine.model.self_assignments import GET_DATA, SET_DATA
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor
 from weft.patterns.model_parallel.torch_functions import FLAGS, READS_METADATA

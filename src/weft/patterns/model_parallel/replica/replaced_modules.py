@@ -9,7 +9,9 @@ from typing import Any, cast
 from torch import nn
 from torch.nn.modules.module import register_module_module_registration_hook as on_module
 from torch.nn.modules.module import register_module_parameter_registration_hook as on_parameter
+from torch.nn.utils.parametrize import ParametrizationList
 
+from weft.engine.model.parameters import restore_order
 from weft.errors import Incompatible
 
 
@@ -17,12 +19,26 @@ from weft.errors import Incompatible
 def forbid_replacement(model: nn.Module, who: str) -> Iterator[None]:
     """Raise Incompatible if code in this context assigns a new parameter, or a module with parameters, to ``model``.
 
+    A parameter may move into a parametrization and back, as peft's adapters on experts make it do in each forward pass.
+
     Args:
         who: The task's name, for the error message.
     """
     modules = set(model.modules())
     # Skip modules with a custom __setattr__, because FSDP calls it to install the gathered parameters.
     names = {m: n for n, m in model.named_modules() if cast(Any, type(m)).__setattr__ is nn.Module.__setattr__}
+    orders = {module: list(module._parameters) for module in modules}
+    parametrized: set[nn.Parameter] = set()
+
+    def check_parameter(module: nn.Module, name: str, new: nn.Parameter) -> None:
+        if isinstance(module, ParametrizationList) and module not in modules and name == "original":
+            parametrized.add(new)
+        elif new in parametrized and name not in module._parameters:
+            parametrized.remove(new)
+            module._parameters[name] = new
+            restore_order(module, orders.get(module, ()))
+        else:
+            check(module, name, new)
 
     def check(module: nn.Module, name: str, new: nn.Module | nn.Parameter | None) -> None:
         if module not in names or new is getattr(module, name, None):
@@ -37,7 +53,7 @@ def forbid_replacement(model: nn.Module, who: str) -> Iterator[None]:
             "under torch.no_grad()."
         )
 
-    hooks = [on_module(check), on_parameter(check)]
+    hooks = [on_module(check), on_parameter(check_parameter)]
     try:
         yield
     finally:

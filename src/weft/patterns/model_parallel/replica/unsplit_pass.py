@@ -14,6 +14,7 @@ from torch.utils._python_dispatch import _disable_current_modes
 from weft.engine.context import Context
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.blocks import find_blocks
+from weft.engine.model.parameters import restore_order
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 
 
@@ -76,6 +77,7 @@ def holding_values(
     copies: dict[int, Tensor] = {}
     with ExitStack() as stack:
         for module in modules:
+            stack.callback(restore_order, module, list(module._parameters))
             stores: list[dict[str, Any]] = [module._parameters, module._buffers]
             for tensors in stores:
                 for name, tensor in tensors.items():
@@ -88,8 +90,14 @@ def holding_values(
                     if id(tensor) not in copies:
                         copies[id(tensor)] = copy_to(device, tensor, values_of, as_leaves)
                     tensors[name] = copies[id(tensor)]
-                    stack.callback(tensors.__setitem__, name, tensor)
+                    stack.callback(put_back, module, tensors, name, tensor)
         yield
+
+
+def put_back(module: nn.Module, tensors: dict[str, Any], name: str, tensor: Tensor) -> None:
+    if name not in tensors:  # a copy is no Parameter, so removing its parametrization has made it a buffer
+        module._buffers.pop(name, None)
+    tensors[name] = tensor
 
 
 def copy_to(device: torch.device, tensor: Tensor, values_of: Callable[[Tensor], Tensor], as_leaf: bool) -> Tensor:
