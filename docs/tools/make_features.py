@@ -97,6 +97,7 @@ FEATURES: dict[str, Check] = {
     "[`accumulate`](memory.md)": accepts_for_step(accumulate=2),
     "[`compress`](compression.md)": accepts({"compress": "int8"}),
     "[Robust aggregation](gossip.md#byzantine-peers)": lambda p: p.capabilities.supports_robust_aggregation,
+    "[Complex parameters](recipes.md#complex-parameters)": lambda p: p.capabilities.supports_complex,
     "[`--balance auto`](allreduce.md)": accepts(balance="auto"),
     "[Snapshots in memory](faults.md)": lambda p: p.recovery.takes_snapshots,
     "[`--skip-bad-steps`](bad_steps.md)": accepts(skip_bad_steps=1, restarts=None),

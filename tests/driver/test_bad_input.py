@@ -170,12 +170,6 @@ def constant(value: Any) -> Any:
     return lambda *args, **kwargs: value
 
 
-def complex_buffer() -> nn.Module:
-    model = nn.Linear(6, 1)
-    model.register_buffer("turn", torch.ones(1, dtype=torch.complex128))
-    return model
-
-
 def mean_loss(model: nn.Module, batch: Any) -> torch.Tensor:
     return (model(batch[0]) - batch[1]).pow(2).mean()
 
@@ -195,11 +189,7 @@ SOME = TensorDataset(torch.zeros(30, 6), torch.zeros(30, 1))
             ({"loss": lambda m, b: torch.ones(3, requires_grad=True).sum()}, ["does not depend on any parameter"]),
             ({"loss": lambda m, b: torch.tensor(1)}, ["int64", "floating-point"]),
             ({"model": lambda: nn.ReLU()}, ["no parameters"]),
-            (
-                {"model": lambda: nn.ParameterList([torch.ones(1, dtype=torch.complex64)])},
-                ["complex parameter", "view_as_complex"],
-            ),
-            ({"model": complex_buffer}, ["Buffer 'turn'", "complex128", "complex64"]),
+            ({"model": lambda: nn.ParameterList([torch.ones(1, dtype=torch.complex32)])}, ["complex32", "complex64"]),
             ({"model": constant(3)}, ["int", "torch.nn.Module"]),
             ({"model": lambda: nn.Linear(6, 1).requires_grad_(False)}, ["only frozen"]),
             ({"data": constant((EMPTY, SOME))}, ["training set has no examples"]),

@@ -214,6 +214,27 @@ class WithExperts(SinglePrecision):
             layer.is_grouped = False
 
 
+class SpectralBlock(Block):
+    """Filters its input with complex weights, like a layer of a Fourier neural operator."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.filter = nn.Parameter(torch.empty(WIDTH // 2 + 1, dtype=torch.complex128))
+
+    def forward(self, x: Tensor) -> Tensor:
+        return super().forward(torch.fft.irfft(torch.fft.rfft(x) * (1 + 1j * self.filter)))
+
+
+class Spectral(Plain):
+    def build(self):
+        return Net(SpectralBlock)
+
+    def reload(self, run_dir):
+        model = initialized(self.model(), seed=99)
+        model.load_state_dict(torch.load(weft.export(run_dir, "torch").path))  # safetensors has no complex128
+        return model
+
+
 class SummedLoss(Plain):
     def loss(self, model, batch):
         return 0.1 * len(batch["id"]) * super().loss(model, batch)
@@ -802,6 +823,8 @@ PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft", "bitsandbytes")  # pef
 #: Where no call of the loss can see the global batch (docs/recipes.md).
 NO_GLOBAL_BATCH = ("accumulate3", "mesh_pipeline", "ps", "localsgd", "gossip", "federated", "custom")
 NO_GATHER = dict.fromkeys(NO_GLOBAL_BATCH, "calls weft.gather") | {"overlap": "overlap=on is not supported"}
+#: docs/recipes.md#complex-parameters
+ONLY_REAL = ("sharded", "tensor", "pipeline", "mesh", "ps", "federated", "custom", "to_sharded", "to_pipeline")
 HOOK_LIMIT = "Pattern 'ps' cannot call after_update.*train_sampler"
 DIVISION_DIFFERS = r"on average for its \d+ parts"
 #: Where only Weft divides a batch. The user's own division is checked only with the initial weights.
@@ -829,6 +852,7 @@ MODELS = [
         rejected={"ps": "does not support weft.PerEpoch"},
     ),
     Model("large_table", LargeTable, only={"pattern": ("ps",)}, never=("to_sharded", "to_pipeline", "clip")),
+    Model("complex", Spectral, rejected=dict.fromkeys(ONLY_REAL, "has a complex parameter")),
     Model("tied", Tied),
     Model("frozen", Frozen),
     Model("adapter", WithAdapter, imports=PEFT),

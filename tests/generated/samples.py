@@ -27,6 +27,8 @@ FULL = [
     "settling,powersgd,workers3,autocast_fp16,stop",
     "float32,sharded,adam,clip,autocast_fp16,kill",
     "experts,sharded,autocast_bf16,recompute,stop",
+    "complex,workers3,accumulate3,adam,clip,kill",
+    "complex,diloco,adam,resize",
     "local_negatives,tensor,per_example,resize",
     "tied,auto,workers3,adam,clip,kill",
     "frozen,auto_slow_link,resize",

@@ -108,6 +108,8 @@ class Capabilities:
     #: All workers run each step together, and end it with the same model.
     is_synchronous: bool = False
     supports_gpus: bool = True
+    #: The model may have complex parameters, unless the run compresses or aggregates robustly.
+    supports_complex: bool = False
     #: Workers on GPUs send copies of their tensors from host memory, so they use the links for CPUs instead of NCCL.
     sends_from_host: bool = False
     #: Batch sizes can follow the workers' speeds (``--balance auto``), because each exchange carries their step times.

@@ -73,6 +73,7 @@ class Casting(msgspec.Struct, frozen=True, kw_only=True):
     dtype: str = "float32"
     inputs: list[str] = []  # batch tensors that keep their dtype
     model: list[str] = []  # parameters and buffers that keep their dtype
+    casts_complex: bool = False  # whether complex tensors get the same precision
 
 
 class StepTemporaries(msgspec.Struct, frozen=True):

@@ -28,17 +28,19 @@ TOLERANCES = {
 }
 NOISE_TRIALS = 3  # the repetitions with which a check measures the rounding noise of a loss
 NOISE_MARGIN = 10  # by which a difference must exceed that noise, which so few trials may underestimate
+REAL_PARTS = {"complex64": "float32", "complex128": "float64"}
 
 
 def base_tolerance(check: str, dtype: str) -> float:
     """Look up a tolerance. A dtype that is not in the table counts as float16."""
     by_dtype = TOLERANCES[check]
-    return by_dtype.get(dtype, by_dtype["float16"])
+    return by_dtype.get(REAL_PARTS.get(dtype, dtype), by_dtype["float16"])
 
 
 def least_precise(dtypes: Iterable[str]) -> str:
     """Return the least precise floating-point dtype among ``dtypes``, or float32 if there is none."""
-    floats = sorted(dtype for dtype in dtypes if "float" in dtype)
+    reals = (REAL_PARTS.get(dtype, dtype) for dtype in dtypes)
+    floats = sorted(dtype for dtype in reals if "float" in dtype)
     return max(floats, key=lambda dtype: base_tolerance("same layout", dtype), default="float32")
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from torch import Tensor
 
+from weft.comm.complex_values import is_continuous
 from weft.config import COMMON_PART
 from weft.errors import CheckpointError
 from weft.resilience import checkpoint
@@ -31,7 +32,7 @@ def _stored_parameters(run_dir: str | Path) -> dict[str, Tensor | StoredTensor]:
     model = state["model"]
     assert isinstance(model, dict)
     return {
-        str(name): t for name, t in model.items() if isinstance(t, Tensor | StoredTensor) and t.dtype.is_floating_point
+        str(name): t for name, t in model.items() if isinstance(t, Tensor | StoredTensor) and is_continuous(t.dtype)
     }
 
 

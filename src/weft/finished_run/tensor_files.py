@@ -28,6 +28,9 @@ def write_safetensors(
     read: Callable[[str], Tensor] | None = None,
 ) -> None:
     """Write tensors or stored tensors. With ``read``, only their shapes and dtypes are used."""
+    for name, tensor in tensors.items():
+        if tensor.dtype == torch.complex128:
+            raise ConfigError(f"safetensors does not support complex128, which is the dtype of {name}. Use --to torch.")
     header, ordered = in_file_order(tensors, dict(metadata))
     with path.open("wb") as file:
         file.write(header)

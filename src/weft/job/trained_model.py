@@ -11,9 +11,8 @@ from torch import Tensor, nn
 
 from weft.clusters import SCRIPT
 from weft.config import COMMON_PART, TaskRef, is_reference
-from weft.engine.facts import Casting
 from weft.engine.inspection.rng_state import preserve_host_rng
-from weft.engine.model.batch_placement import enter_training, place_model
+from weft.engine.model.batch_placement import enter_training, place_model, requested_casting
 from weft.engine.model.quantized_layers import load_scales, prevent_repacking
 from weft.engine.task_setup import call_data, seed_model
 from weft.errors import CheckpointError, Incompatible, RunFolderError
@@ -58,7 +57,7 @@ def trained_model(folder: RunFolder, task: Task | TaskRef | None, loaded: Checkp
     state = model_of(loaded)
     model = new_model(folder, config.task if task is None else task, config.seed, loaded).cpu()
     if config.dtype != "auto":  # also casts buffers that are not in the checkpoint
-        place_model(model, None, Casting(dtype=config.dtype))
+        place_model(model, None, requested_casting(config.dtype, model))
     enter_training(model)  # the mode in which it was saved
     checkpoint.check_same_model(state, model)
     for name, tensor in model.state_dict(keep_vars=True).items():

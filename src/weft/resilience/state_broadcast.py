@@ -14,15 +14,22 @@ from torch import Tensor
 
 from weft.comm.collectives import as_bytes, byte_view
 from weft.comm.link import Link, all_gather_object
-from weft.errors import DamagedCheckpoint
+from weft.errors import CheckpointError, DamagedCheckpoint
 from weft.resilience.checkpoint.state import decode, encode
+
+
+def to_safetensors(tensors: Mapping[str, Tensor]) -> bytes:
+    """Serialize the tensors of an encoded state for a message."""
+    for name, tensor in tensors.items():
+        if tensor.dtype == torch.complex128:
+            raise CheckpointError(f"Cannot send the state {name}, which is complex128. Store torch.view_as_real of it.")
+    return safetensors.torch.save({name: t.detach().cpu().contiguous().clone() for name, t in tensors.items()})
 
 
 def all_gather_state(link: Link, state: Any) -> list[Any]:
     """Return every rank's small ``state``, in rank order. Unlike with ``all_gather_object``, it may contain tensors."""
     tree, tensors = encode("the state of the dataset", state)
-    data = safetensors.torch.save({name: t.detach().cpu().contiguous().clone() for name, t in tensors.items()})
-    gathered = all_gather_object(link, [tree, base64.b64encode(data).decode()])
+    gathered = all_gather_object(link, [tree, base64.b64encode(to_safetensors(tensors)).decode()])
     return [decode(tree, safetensors.torch.load(base64.b64decode(text))) for tree, text in gathered]
 
 

@@ -20,7 +20,7 @@ from weft.engine.optimizers.epoch_schedule import scheduler_of
 from weft.engine.optimizers.hyperparameters import record_hyperparameters
 from weft.engine.optimizers.optimizer_state import dtype_name
 from weft.engine.preflight.learning_rates import ROUNDS, RunLength, forecast_rates, largest_rate
-from weft.engine.preflight.model import check_complex, check_lazy, trainable
+from weft.engine.preflight.model import check_lazy, check_real, trainable
 from weft.engine.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
 from weft.engine.task_setup import seed_model
 from weft.errors import ConfigError, TaskError
@@ -51,7 +51,7 @@ def make_model(task: Task, seed: int, dtype: str) -> nn.Module:
     if not isinstance(model, nn.Module):
         raise TaskError(f"{name}.model returned {type(model).__name__}. Return a torch.nn.Module.")
     check_lazy(model, name)
-    check_complex(model, name)
+    check_real(model, name, "weft serve", "Train it with weft run")
     if dtype != "auto":
         return place_model(model, None, Casting(dtype=dtype))
     enter_training(model)

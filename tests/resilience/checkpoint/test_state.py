@@ -196,7 +196,7 @@ itself.append(itself)
         (torch.float32, "a dtype"),
         ({(1, 2): 3}, "a key of type tuple"),
         ({True: 3}, "a key of type bool"),
-        (torch.zeros(2, dtype=torch.complex128), "torch.complex128"),
+        (torch.empty(2, dtype=torch.float8_e4m3fnuz), "torch.float8_e4m3fnuz"),
         (torch.zeros(2, device="meta"), "meta"),
         (nn.parameter.UninitializedParameter(), "UninitializedParameter"),
         ("\ud800", "not valid Unicode"),

@@ -8,6 +8,7 @@ from typing import Any
 
 import torch
 
+from weft.comm.complex_values import as_real
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.step.exchange import WorkerModel
 from weft.errors import TaskError
@@ -50,7 +51,7 @@ class DivergenceCheck:
             return 0.0
         options = [float(value) for each in options_of(self.replica.optimizer) for value in numeric_options(each)]
         params = self.replica.params.values() if self.has_copy else ()
-        some = [p.reshape(-1)[:: max(1, p.numel() // SAMPLES)].double() for p in params]
+        some = [as_real(p.reshape(-1)[:: max(1, p.numel() // SAMPLES)]).flatten().double() for p in params]
         numbers = torch.tensor(options, dtype=torch.float64)
         if some:
             numbers = torch.cat([numbers, torch.cat(some).cpu()])

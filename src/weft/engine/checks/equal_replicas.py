@@ -9,6 +9,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from weft.comm.complex_values import as_real
 from weft.comm.link import Link
 from weft.engine.checks.divergence import TOLERANCE_EPS
 from weft.engine.model.running_buffers import saved_buffers
@@ -111,8 +112,7 @@ def sample_of(tensor: Tensor) -> Sample:
     values = tensor.detach()
     if values.is_sparse:
         values = values._values()
-    if values.is_complex():
-        values = torch.view_as_real(values)
+    values = as_real(values)
     stride = math.ceil(values.numel() / SAMPLES) | 1  # an even stride might stay in one column
     epsilon = torch.finfo(values.dtype if values.is_floating_point() else torch.float64).eps
     strided = values.reshape(-1)[::stride]

@@ -21,6 +21,7 @@ from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_mod
 from torch.utils._pytree import tree_leaves
 from torch.utils.data import IterableDataset
 
+from weft.comm.complex_values import is_continuous
 from weft.comm.link import Link, SoloLink
 from weft.data.length_groups import group
 from weft.data.seeding import key_int
@@ -315,12 +316,12 @@ class FloatDtypes(TorchDispatchMode):
 @contextmanager
 def perturbed_parameters(model: nn.Module, eps: float, seed: int) -> Iterator[None]:
     """Change each parameter by a random fraction of up to ``eps``, in the same way on all ranks that hold it."""
-    shards = [writable_part(p) for p in model.parameters() if p.is_floating_point()]
+    shards = [writable_part(p) for p in model.parameters() if is_continuous(p.dtype)]
     originals = [(shard, shard.to("cpu", copy=True)) for shard in shards if shard is not None]
     try:
         for shard, values in originals:
             generator = torch.Generator().manual_seed(seed)
-            shard.copy_(values * torch.empty_like(values).uniform_(1 - eps, 1 + eps, generator=generator))
+            shard.copy_(values * torch.empty_like(values.real).uniform_(1 - eps, 1 + eps, generator=generator))
         yield
     finally:
         for shard, values in originals:

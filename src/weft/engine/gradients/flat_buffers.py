@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import cmath
 import math
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -198,7 +199,7 @@ def local_tensors(tensors: Iterable[Tensor]) -> list[Tensor]:
 
 def all_finite(tensors: Iterable[Tensor]) -> bool:
     """Return True if every element is finite. The sum is checked first, because that is faster."""
-    return all(math.isfinite(t.sum().item()) or bool(t.isfinite().all()) for t in tensors)
+    return all(cmath.isfinite(t.sum().item()) or bool(t.isfinite().all()) for t in tensors)
 
 
 def largest_magnitude(tensors: Iterable[Tensor]) -> Tensor:

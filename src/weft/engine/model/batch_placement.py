@@ -32,12 +32,24 @@ def dtype_of(casting: Casting) -> torch.dtype:
     return cast(torch.dtype, getattr(torch, casting.dtype))
 
 
+def requested_casting(dtype: str, model: nn.Module) -> Casting:
+    """Return the casting for ``--dtype``. It covers complex tensors only if the model has complex parameters."""
+    return Casting(dtype=dtype, casts_complex=any(p.is_complex() for p in model.parameters()))
+
+
+def cast_dtype(tensor: Tensor, casting: Casting) -> torch.dtype:
+    """Return the dtype that ``tensor`` gets unless it is exempt."""
+    if casting.casts_complex and tensor.is_complex():
+        return dtype_of(casting).to_complex()
+    return dtype_of(casting) if tensor.is_floating_point() else tensor.dtype
+
+
 class BatchPlacer:
     """A callable that moves and casts a batch, and tags it with its number of examples."""
 
     def __init__(self, device: torch.device, casting: Casting) -> None:
         self.device = device
-        self.dtype = dtype_of(casting)
+        self.casting = casting
         self.kept = frozenset(casting.inputs)
         self._newest: Any = None  # the latest batch that has no tensors
         self._copies = torch.Stream(device) if device.type == "cuda" else None
@@ -51,8 +63,7 @@ class BatchPlacer:
         return placed
 
     def tensor(self, tensor: Tensor, name: str) -> Tensor:
-        is_cast = tensor.is_floating_point() and name not in self.kept
-        dtype = self.dtype if is_cast else tensor.dtype
+        dtype = tensor.dtype if name in self.kept else cast_dtype(tensor, self.casting)
         if self._copies is not None and is_plain_host_tensor(tensor):
             return self._prefetch(tensor, dtype, self._copies)
         return tensor.to(self.device, dtype)
@@ -181,12 +192,10 @@ def replace_fields(value: Any, parts: Mapping[Any, Any]) -> Any:
 def place_model(model: nn.Module, device: torch.device | None, casting: Casting) -> nn.Module:
     """Cast ``model``, move it to ``device`` unless that is None, and prepare it for training."""
     check_device_map(model)
-    dtype = dtype_of(casting)
     kept = {id(t) for n, t in (*model.named_parameters(), *model.named_buffers()) if n in casting.model}
 
     def placed(tensor: Tensor) -> Tensor:
-        is_cast = tensor.is_floating_point() and id(tensor) not in kept
-        return tensor.to(device, dtype if is_cast else tensor.dtype)
+        return tensor.to(device, tensor.dtype if id(tensor) in kept else cast_dtype(tensor, casting))
 
     model._apply(placed)
     enter_training(model)

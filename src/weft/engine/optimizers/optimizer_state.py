@@ -12,6 +12,7 @@ from typing import Any
 import torch
 from torch import nn
 
+from weft.comm.complex_values import double_of, is_continuous
 from weft.engine.inspection.object_parts import inspectable_children
 from weft.engine.model.memory_layout import in_layout_of
 from weft.engine.model.saved_tensors import place_like
@@ -89,11 +90,11 @@ def mean_state(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 def _mean(values: Sequence[Any]) -> Any:
     first = values[0]
-    if isinstance(first, StoredTensor) and first.dtype.is_floating_point:
+    if isinstance(first, StoredTensor) and is_continuous(first.dtype):
         return StoredMean(values)
-    if not (isinstance(first, torch.Tensor) and first.is_floating_point()):
+    if not (isinstance(first, torch.Tensor) and is_continuous(first.dtype)):
         return first
-    return torch.stack([v.double() for v in values]).mean(0).to(first.dtype)
+    return torch.stack([v.to(double_of(first.dtype)) for v in values]).mean(0).to(first.dtype)
 
 
 def load_optimizer_state_by_name(

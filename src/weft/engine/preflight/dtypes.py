@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 from torch.func import functional_call
 
+from weft.comm.complex_values import is_continuous
 from weft.cost import AUTO
 from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.evaluation.metrics import first_evaluation
@@ -27,6 +28,7 @@ from weft.engine.model.batch_placement import (
     dtype_of,
     item_name,
     placeable_fields,
+    requested_casting,
 )
 from weft.engine.preflight.abridgement import Abridgement
 from weft.task import Task
@@ -66,7 +68,7 @@ def choose(
         microbatch: The size of the run's micro-batches.
     """
     if asked != AUTO:
-        return Casting(dtype=asked), ""
+        return requested_casting(asked, model), ""
     numbers = {n: t for n, t in (*model.named_parameters(), *model.named_buffers()) if t.is_floating_point()}
     abridgement = Abridgement.of(model)
     dtype = dominant_dtype(model)
@@ -87,10 +89,10 @@ def choose(
 
 
 def dominant_dtype(model: nn.Module) -> torch.dtype:
-    """Return the floating-point dtype that most elements of the full model's parameters have."""
+    """Return the floating-point dtype that most elements of the full model's parameters, or their real parts, have."""
     sizes = Counter[torch.dtype]()
     for p in Abridgement.of(model).full_size(model.named_parameters()).values():
-        sizes[p.dtype] += p.numel() if p.is_floating_point() else 0
+        sizes[p.dtype.to_real()] += p.numel() if is_continuous(p.dtype) else 0
     return sizes.most_common(1)[0][0] if sizes.total() else torch.float32
 
 

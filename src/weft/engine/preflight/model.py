@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from torch import nn
 from torch.nn.parameter import is_lazy
 
+from weft.codecs.spec import NONE
 from weft.config import Config
 from weft.engine.checks.trial_pass import passes_for
 from weft.engine.facts import BuildFacts, Casting, FamilyFacts
@@ -32,10 +33,12 @@ from weft.engine.preflight.parent_weights import check_parent
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial_batches import BatchLimits, first_batches
 from weft.engine.state.model_state import load_weights
-from weft.errors import TaskError
+from weft.errors import Incompatible, TaskError
 from weft.machine.out_of_memory import begin_phase
 from weft.resilience.checkpoint import check_same_model
 from weft.task import Task
+
+AS_REAL = "store its real and imaginary parts in a real tensor, and call torch.view_as_complex on it in forward"
 
 
 class TooLarge(BaseException):
@@ -112,7 +115,7 @@ def make_model(
     if not list(model.parameters()):
         raise TaskError(f"{name}.model has no parameters, so there is nothing to train.")
     check_lazy(model, name)
-    check_complex(model, name)
+    check_complex(model, name, pattern, config)
     check_device_map(model)
     builder.quantize(task, model, device)
     if saved and saved.shapes:
@@ -182,15 +185,41 @@ def probe_state_loading(model: nn.Module, name: str, device: torch.device) -> Ou
     return PASSED
 
 
-def check_complex(model: nn.Module, name: str) -> None:
+def check_complex(model: nn.Module, name: str, pattern: Pattern, config: Config) -> None:
+    """Raise an error if the model has complex parameters that the pattern or one of its options cannot train."""
+    if not pattern.capabilities.supports_complex:
+        subject = "a split model" if pattern.capabilities.splits_model else f"pattern {pattern.name!r}"
+        check_real(model, name, subject, "Train the full model with --pattern allreduce, localsgd or gossip")
+        return
+    for n, p in model.named_parameters():
+        if p.dtype == torch.complex32:
+            raise TaskError(f"Parameter {n!r} of {name}'s model is complex32, which is not supported. Use complex64.")
+
+    options = pattern.common_options
+    needs_real = {
+        f"compress={options.compress}": options.compress != NONE,
+        f"combine={options.combine}": options.aggregates_robustly,
+        f"attack={config.attack}": config.attackers > 0,
+    }
+    option = next((option for option, is_set in needs_real.items() if is_set), "")
+    trained = next((n for n, p in model.named_parameters() if p.is_complex() and p.requires_grad), "")
+    if option and trained:
+        raise Incompatible(
+            f"{name}.model has a complex parameter ({trained!r}), which {option} does not support. Remove that "
+            f"option, or {AS_REAL}."
+        )
+
+
+def check_real(model: nn.Module, name: str, subject: str, remedy: str) -> None:
+    """Raise Incompatible if the model has complex parameters or complex128 buffers, which ``subject`` cannot handle."""
     if unsupported := [n for n, p in model.named_parameters() if p.is_complex()]:
-        raise TaskError(
-            f"{name}.model has a complex parameter ({unsupported[0]!r}), which is not supported. Store its real and "
-            "imaginary parts in a real tensor, and call torch.view_as_complex on it in forward."
+        raise Incompatible(
+            f"{name}.model has a complex parameter ({unsupported[0]!r}), which {subject} does not support. {remedy}, "
+            f"or {AS_REAL}."
         )
     if unsupported := [n for n in saved_buffers(model) if model.get_buffer(n).dtype == torch.complex128]:
-        raise TaskError(
-            f"Buffer {unsupported[0]!r} of {name}'s model is complex128, which checkpoints do not support. Use "
+        raise Incompatible(
+            f"Buffer {unsupported[0]!r} of {name}'s model is complex128, which {subject} does not support. Use "
             "complex64. If model() computes the buffer, you can instead exclude it from checkpoints with "
             "register_buffer(..., persistent=False)."
         )

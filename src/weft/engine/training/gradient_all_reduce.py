@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
 from weft.codecs.spec import NONE, parse
+from weft.comm.complex_values import is_continuous
 from weft.comm.float16 import sum_dtype
 from weft.comm.link import Link, all_gather_object
 from weft.config import COMMON_PART
@@ -46,7 +47,7 @@ if TYPE_CHECKING:
 class RunningBuffers:
     """Synchronizes the buffers that a training step changes, such as BatchNorm statistics.
 
-    Floating-point buffers get the weighted mean over ranks, and integer buffers get the maximum.
+    Floating-point and complex buffers get the weighted mean over ranks, and integer buffers get the maximum.
     """
 
     def __init__(
@@ -61,8 +62,8 @@ class RunningBuffers:
         self.link = link
         synced = {n: b for n, b in replica.running.items() if only is None or n in only}
         self.count = len(synced)
-        self.floats = [b for b in synced.values() if b.is_floating_point()]
-        self.integers = [b for b in synced.values() if not b.is_floating_point()]
+        self.floats = [b for b in synced.values() if is_continuous(b.dtype)]
+        self.integers = [b for b in synced.values() if not is_continuous(b.dtype)]
         self.elsewhere = [b for n, b in synced.items() if n in elsewhere]
         self.has_examples = True
         device = replica.ctx.device
@@ -74,7 +75,7 @@ class RunningBuffers:
         ``scale`` is this worker's weight in the mean. Call ``finish`` after the all-reduce.
         """
         for buffer in self.elsewhere:  # these values are stale, so they must not contribute
-            if buffer.is_floating_point():
+            if is_continuous(buffer.dtype):
                 buffer.zero_()
             else:
                 fill_lowest(buffer)

@@ -124,6 +124,7 @@ class AllReduce(Pattern):
         compresses="sums",
         is_synchronous=True,
         supports_balancing=True,
+        supports_complex=True,
         groups_by_length=True,
         supports_robust_aggregation=True,
         step_may_write=("task", "model", "frozen"),
@@ -303,7 +304,7 @@ class AllReduce(Pattern):
         running = facts.model.running_bytes
         tail = 8 * tail_numel(workers, sum(p.trainable for p in facts.model.params))
         what = ", ".join(f"gradients ({dtype})" for dtype in gradients) + (", running buffers" if running else "")
-        integers = sum(b.nbytes for b in facts.model.running if not b.dtype.startswith(("float", "bfloat")))
+        integers = sum(b.nbytes for b in facts.model.running if not b.dtype.startswith(("float", "bfloat", "complex")))
         if self.combine.robust:
             nbytes = all_gather_bytes(transport, sum(gradients.values()), workers) + bytes_for(running + tail, workers)
             what += f", all-gathered and combined by {self.combine}"
@@ -336,7 +337,7 @@ class AllReduce(Pattern):
         """
         (dtype, gradients), *_ = model.gradient_bytes.items()
         running = model.running
-        integers = sum(b.nbytes for b in running if not b.dtype.startswith(("float", "bfloat")))
+        integers = sum(b.nbytes for b in running if not b.dtype.startswith(("float", "bfloat", "complex")))
         extra_bytes = model.running_bytes - integers + 8 * tail_numel(workers, sum(p.trainable for p in model.params))
         nbytes = gradients + bytes_for(extra_bytes, workers)
         nbytes += bytes_for(integers, workers) if integers else 0

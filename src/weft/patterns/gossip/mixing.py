@@ -13,6 +13,7 @@ from torch import Tensor
 
 from weft.codecs.spec import NONE, parse
 from weft.comm.collectives import as_bytes
+from weft.comm.complex_values import as_real
 from weft.comm.float16 import widened
 from weft.comm.link import SoloLink, all_gather_object
 from weft.config import part_of
@@ -400,4 +401,4 @@ class Mixing(PeriodicExchange):
 
 
 def _squared_norm(tensor: Tensor) -> float:
-    return float(torch.linalg.vector_norm(tensor, dtype=torch.float64)) ** 2
+    return float(torch.linalg.vector_norm(as_real(tensor), dtype=torch.float64)) ** 2

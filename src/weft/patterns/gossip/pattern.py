@@ -110,6 +110,7 @@ class Gossip(Pattern):
         has_peer_collectives=True,
         supports_robust_aggregation=True,
         is_elastic=True,
+        supports_complex=True,
         sends_from_host=True,
     )
     summary: ClassVar[str] = (

@@ -8,6 +8,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from weft.comm.complex_values import is_continuous
 from weft.data.partition import Indices
 from weft.engine.context import Context
 from weft.engine.evaluation.pictures import emit_picture, has_picture
@@ -52,14 +53,14 @@ class PeerModel(WorkerModel):
     def mixed(self) -> dict[str, Tensor]:
         """Return the tensors that peers mix: trainable parameters and floating-point running buffers."""
         params = {name: p.detach() for name, p in self.params.items()}
-        return params | {name: b for name, b in self.running.items() if b.is_floating_point()}
+        return params | {name: b for name, b in self.running.items() if is_continuous(b.dtype)}
 
     def integers(self) -> dict[str, Tensor]:
         """Return the non-floating-point running buffers.
 
         Evaluation and checkpoints use their maximum over all peers.
         """
-        return {name: b for name, b in self.running.items() if not b.is_floating_point()}
+        return {name: b for name, b in self.running.items() if not is_continuous(b.dtype)}
 
     @torch.no_grad()
     def restore_local_model(self) -> None:

@@ -85,6 +85,7 @@ class LocalSGD(LocalSGDOptions):
         saves_attributes=True,
         auto_codecs=("bf16", "int8"),
         groups_by_length=True,
+        supports_complex=True,
     )
     summary: ClassVar[str] = (
         "workers train independently and average periodically (local SGD, SlowMo, DiLoCo): for slow links or workers "

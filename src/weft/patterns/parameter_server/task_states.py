@@ -16,6 +16,7 @@ from weft.engine.state.task_hooks import OWNERS, TASK_STATE, digest_of, owners_o
 from weft.errors import CommError
 from weft.patterns.parameter_server import messages as m
 from weft.resilience.checkpoint.state import decode, encode
+from weft.resilience.state_broadcast import to_safetensors
 from weft.utils.manual_pages import with_page
 
 
@@ -25,7 +26,7 @@ def max_state_bytes(model: ModelFacts) -> int:
 
 def pack_state(ctx: Context, entry: Any) -> bytes:
     tree, tensors = encode(TASK_STATE, entry)
-    data = safetensors.torch.save({name: each.detach().cpu().contiguous().clone() for name, each in tensors.items()})
+    data = to_safetensors(tensors)
     packed = msgspec.msgpack.encode([msgspec.json.encode(tree), data])
     limit = max_state_bytes(ctx.facts.model)
     if len(packed) <= limit:

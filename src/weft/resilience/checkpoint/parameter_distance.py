@@ -9,6 +9,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from weft.comm.complex_values import double_of
 from weft.errors import ConfigError
 from weft.resilience.checkpoint.same_model import QUANTIZATION_SETTINGS, describe_differences
 from weft.resilience.checkpoint.stored_tensor import StoredTensor, block_rows
@@ -66,4 +67,4 @@ def _blocks(tensor: Tensor | StoredTensor) -> Iterator[Tensor]:
     else:
         parts = torch.atleast_1d(tensor.detach()).split(block_rows(tensor.shape))
     for block in (block for part in parts for block in part.reshape(-1).split(BLOCK_ELEMENTS)):
-        yield block.cpu().to(torch.complex128 if block.is_complex() else torch.float64)
+        yield block.cpu().to(double_of(block.dtype))

@@ -44,6 +44,7 @@ NAME_OF = {
     torch.uint8: "U8",
     torch.bool: "BOOL",
     torch.complex64: "C64",
+    torch.complex128: "C128",  # Weft's own name, which the safetensors package cannot read
     torch.float8_e4m3fn: "F8_E4M3",
     torch.float8_e5m2: "F8_E5M2",
 }

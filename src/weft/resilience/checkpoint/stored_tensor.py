@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from weft.comm.collectives import byte_view
+from weft.comm.complex_values import double_of
 from weft.errors import DamagedCheckpoint
 from weft.resilience.checkpoint_folder import Region
 from weft.resilience.slice_index import StoredSlice
@@ -124,7 +125,7 @@ class StoredMean(StoredTensor):
         self.terms = terms
 
     def read_into(self, out: Tensor, offsets: Sequence[int] = ()) -> Tensor:
-        total = torch.zeros_like(out, dtype=torch.float64)
+        total = torch.zeros_like(out, dtype=double_of(out.dtype))
         for term in self.terms:
             total += term.read_into(out, offsets)
         return out.copy_(total / len(self.terms))

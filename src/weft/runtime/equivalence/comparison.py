@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from weft.clusters.base import ProcessHandle
+from weft.comm.complex_values import as_real, double_of
 from weft.engine.model.grouped_products import autocasting_grouped_products
 from weft.engine.model.precision import full_precision
 from weft.engine.model.rounding import rounding_tolerance
@@ -133,7 +134,7 @@ def squared_errors(expected: Mapping[str, Tensor], actual: Iterable[tuple[str, T
     """Return the squared norm of each gradient's error. A gradient that one side lacks counts as zeros."""
     errors = {name: squared_norm(gradient) for name, gradient in expected.items()}
     for name, gradient in actual:
-        error = gradient.to_dense().cpu().double()
+        error = gradient.to_dense().to("cpu", double_of(gradient.dtype))
         if name in expected:
             error = error - expected[name].to_dense().cpu()
         errors[name] = squared_norm(error)
@@ -166,7 +167,7 @@ def compare_parameters(step: StepComparison, reference: ReferenceLoop, recorded:
         param = reference.params[name].detach()
         # Adding a small update to a large parameter rounds it by far more than the tolerance.
         rounding = step.step * torch.finfo(param.dtype).eps
-        blocks = zip(tensor.flatten().split(BLOCK), param.flatten().split(BLOCK), strict=True)
+        blocks = zip(as_real(tensor).flatten().split(BLOCK), as_real(param).flatten().split(BLOCK), strict=True)
         errors[name] = sum(squared_excess(actual, expected.cpu().double(), rounding) for actual, expected in blocks)
     difference = ratio(math.sqrt(sum(errors.values())), reference.path_length)
     return msgspec.structs.replace(step, update_difference=difference, update_name=name_of_largest(errors))

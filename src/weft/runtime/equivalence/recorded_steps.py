@@ -107,7 +107,7 @@ class StepRecorder:
         with path.open("wb") as file:
             for name, tensor in tensors:
                 names.append(name)
-                np.save(file, (tensor.float() if tensor.dtype is torch.bfloat16 else tensor).detach().cpu().numpy())
+                np.save(file, (tensor.float() if tensor.dtype is torch.bfloat16 else tensor).numpy(force=True))
         report = self.replica.report
         scaler = self.replica.scaler
         record = Record(str(path), names, sum(report.losses) / sum(report.weights), scaler.scale, scaler.has_overflow)

@@ -10,6 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from weft.comm.complex_values import as_real
 from weft.comm.link import SoloLink
 from weft.data.partition import Indices
 from weft.data.partition import parse as parse_partitioner
@@ -262,7 +263,5 @@ class ReferenceLoop:
 
 def squared_norm(tensor: Tensor) -> float:
     """Return the squared L2 norm, computed in float64."""
-    return (
-        float(torch.linalg.vector_norm(tensor.coalesce().values() if tensor.is_sparse else tensor, dtype=torch.float64))
-        ** 2
-    )
+    values = tensor.coalesce().values() if tensor.is_sparse else tensor
+    return float(torch.linalg.vector_norm(as_real(values), dtype=torch.float64)) ** 2

@@ -245,5 +245,5 @@ def guarantees_of(config: Config, session: Session) -> tuple[Guarantee, Guarante
     facts = prepared.facts
     # BatchNorm's statistics depend on the size of the local batches.
     is_equivalent = not (pattern.why_not_equivalent(facts, prepared.total_steps) or facts.model.running)
-    is_float64 = all(p.dtype == "float64" for p in facts.model.params if p.trainable)
+    is_float64 = all(p.dtype in ("float64", "complex128") for p in facts.model.params if p.trainable)
     return "exact", "rounding" if is_equivalent and is_float64 else "metric"

@@ -12,6 +12,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from weft.comm.complex_values import as_real
 from weft.engine.checks.divided_loss import in_eval_mode
 from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.feed.batches import count_examples
@@ -206,6 +207,7 @@ def sketch(tensor: Tensor) -> Tensor:
         indices = tensor._indices() % SPARSE_ROWS
         values = tensor._values()
         tensor = values.new_zeros(SPARSE_ROWS, *values.shape[1:]).index_add_(0, indices[0], values)
+    tensor = as_real(tensor)
     if tensor.numel() > MAX_UNSKETCHED and len(tensor) > SKETCH_ROWS:
         generator = torch.Generator().manual_seed(0)
         projection = torch.randn(SKETCH_ROWS, len(tensor), generator=generator, device="cpu") / math.sqrt(SKETCH_ROWS)

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from weft.comm.complex_values import as_real
 from weft.engine.attributes.attribute_state import Location
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.inspection.object_parts import assign
@@ -71,7 +72,7 @@ def batch_dependent_attributes(
 
 def is_near(one: Any, other: Any) -> bool:
     if isinstance(one, Tensor | float) and isinstance(other, Tensor | float):
-        one = torch.as_tensor(one).double()
-        other = torch.as_tensor(other).double()
+        one = as_real(torch.as_tensor(one)).double()
+        other = as_real(torch.as_tensor(other)).double()
         return one.shape == other.shape and torch.allclose(one, other, rtol=1e-5, equal_nan=True)
     return type(one) is type(other)

@@ -9,6 +9,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from weft.comm.complex_values import as_real, is_continuous
 from weft.data.partition import Indices
 from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.model.precision import full_precision
@@ -119,11 +120,11 @@ def buffers_after(
 
 
 def matches_reduction(unsplit: Tensor, one: Tensor, other: Tensor) -> bool:
-    if not unsplit.is_floating_point():
-        return unsplit.is_complex() or torch.equal(unsplit, torch.maximum(one, other))
-    unsplit = unsplit.double()
-    one = one.double()
-    other = other.double()
+    if not is_continuous(unsplit.dtype):
+        return torch.equal(unsplit, torch.maximum(one, other))
+    unsplit = as_real(unsplit).double()
+    one = as_real(one).double()
+    other = as_real(other).double()
     gap = float((one - other).abs().max()) if one.numel() else 0.0
     rounding = 1e-4 * float(unsplit.abs().max()) if unsplit.numel() else 0.0
     return bool(((unsplit - (one + other) / 2).abs() <= TOLERANCE * gap + rounding).all())

@@ -7,6 +7,7 @@ from typing import Any
 
 from torch import nn
 
+from weft.comm.complex_values import as_real
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.preflight.outcome import PASSED, Failed, Inconclusive, Outcome
@@ -25,7 +26,7 @@ def probe_parameter_writes(task: Task, new_model: Callable[[], nn.Module], one: 
         seed_everything(0)
         model = new_model()
         trial_pass(task, model, batch, undo=False)
-        return {name: float(p.detach().double().norm()) for name, p in model.named_parameters()}
+        return {name: float(as_real(p.detach()).double().norm()) for name, p in model.named_parameters()}
 
     first = norms_after(one)
     second = norms_after(other)

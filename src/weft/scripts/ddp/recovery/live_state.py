@@ -376,7 +376,8 @@ class LiveState:
 
 def is_storable(tensor: Tensor) -> bool:
     is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
-    return is_plain and tensor.dtype in NAME_OF and not (tensor.is_meta or tensor.is_nested)
+    is_supported = tensor.dtype in NAME_OF and tensor.dtype != torch.complex128  # safetensors lacks that one
+    return is_plain and is_supported and not (tensor.is_meta or tensor.is_nested)
 
 
 def _address(tensor: Tensor) -> int:
