@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, cast
 
 from weft.errors import TaskError
 from weft.task_support.batch_size import first_length, recorded_examples
+from weft.task_support.default_blocks import outermost
 from weft.task_support.logged_values import record
 from weft.task_support.members import fallback
 from weft.task_support.progress import Progress, progress_of
@@ -397,7 +398,9 @@ class Task(ABC):
     def blocks(self, model: torch.nn.Module) -> Sequence[torch.nn.Module]:
         """List the blocks into which model-parallel patterns may split the model.
 
-        By default, the blocks are the children of the outermost ``ModuleList`` and ``Sequential`` modules.
+        By default, the blocks are the children of the outermost ``ModuleList`` and ``Sequential`` modules that have
+        parameters, or else the model's own children. An override can filter ``super().blocks(model)``. Where blocks
+        may not share parameters, Weft leaves out those of the default that do.
 
         Args:
             model: The model to split.
@@ -409,7 +412,7 @@ class Task(ABC):
             def blocks(self, model):
                 return [*model.encoder.layers, *model.decoder.layers]
         """
-        return ()
+        return outermost(model)
 
     def tensor_plan(self, model: torch.nn.Module) -> Mapping[str, str]:
         """Specify how tensor parallelism splits the model. By default, Weft finds a plan itself.

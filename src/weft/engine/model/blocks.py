@@ -9,6 +9,7 @@ from torch import nn
 
 from weft.errors import TaskError
 from weft.task import Task
+from weft.task_support.default_blocks import outermost, recording_detected
 from weft.utils.name_lists import summarize_names
 
 EXAMPLE = """    def blocks(self, model):
@@ -18,7 +19,7 @@ EXAMPLE = """    def blocks(self, model):
 def find_blocks(task: Task, model: nn.Module, disjoint: bool = True) -> dict[str, nn.Module]:
     """Return the model's blocks by name.
 
-    The blocks come from ``task.blocks`` if the task overrides that method, and are detected automatically otherwise.
+    The blocks come from ``task.blocks``, whose default detects them. An override may pass detected blocks on.
     Every block has parameters, and no block contains another.
 
     Args:
@@ -26,11 +27,13 @@ def find_blocks(task: Task, model: nn.Module, disjoint: bool = True) -> dict[str
             of the model is skipped, and TaskError is raised if two of the task's own blocks share one.
     """
     names = {module: name for name, module in model.named_modules() if name}
-    is_overridden = type(task).blocks is not Task.blocks
-    modules = check(task, names, task.blocks(model)) if is_overridden else list(outermost(model))
+    modules, detected = ask_task(task, model)
+    if not is_default(modules, detected, model):
+        modules = check(task, names, modules)
     blocks = {names[block]: block for block in modules if block is not model}
-    if disjoint and not is_overridden:
-        return with_own_parameters(model, blocks)
+    if disjoint:
+        unshared = with_own_parameters(model, blocks)
+        blocks = {name: block for name, block in blocks.items() if name in unshared or block not in detected}
     if disjoint and (shared := shared_parameter(blocks)):
         raise TaskError(
             f"Parameter {shared[0]} is used by the blocks {shared[1]} and {shared[2]}, so each block would train a "
@@ -38,6 +41,24 @@ def find_blocks(task: Task, model: nn.Module, disjoint: bool = True) -> dict[str
             f"example:\n{EXAMPLE}"
         )
     return blocks
+
+
+def has_own_blocks(task: Task, model: nn.Module) -> bool:
+    """Return True if the task chooses its blocks, instead of keeping the default or returning it unchanged."""
+    return not is_default(*ask_task(task, model), model)
+
+
+def ask_task(task: Task, model: nn.Module) -> tuple[Any, set[nn.Module]]:
+    """Return the result of ``task.blocks``, and the blocks that its default has detected meanwhile."""
+    is_overridden = type(task).blocks is not Task.blocks  # otherwise the task may have an attribute of that name
+    with recording_detected() as detected:
+        modules = task.blocks(model) if is_overridden else outermost(model)
+    return modules, set(detected)
+
+
+def is_default(modules: Any, detected: set[nn.Module], model: nn.Module) -> bool:
+    default = outermost(model)
+    return isinstance(modules, list | tuple) and list(modules) == default and detected.issuperset(default)
 
 
 def check(task: Task, names: dict[nn.Module, str], inputs: Any) -> Sequence[nn.Module]:
@@ -66,27 +87,6 @@ def check(task: Task, names: dict[nn.Module, str], inputs: Any) -> Sequence[nn.M
     if len({id(block) for block in inputs}) < len(inputs):
         raise TaskError(f"{method} returned a module twice. Return each module once.")
     return list(inputs)
-
-
-def outermost(module: nn.Module) -> Sequence[nn.Module]:
-    """Detect the blocks of ``module``: the entries of its outermost ``ModuleList`` and ``Sequential`` containers.
-
-    Entries without parameters are skipped. If this finds no blocks, return the direct children that have parameters.
-    """
-    blocks: list[nn.Module] = []
-
-    def walk(module: nn.Module, listed: bool) -> None:
-        for child in module.children():
-            if isinstance(child, nn.ModuleList | nn.Sequential):
-                walk(child, True)
-            elif listed:
-                if any(True for _ in child.parameters()) and child not in blocks:
-                    blocks.append(child)
-            else:
-                walk(child, False)
-
-    walk(module, isinstance(module, nn.ModuleList | nn.Sequential))
-    return blocks or [child for child in module.children() if any(True for _ in child.parameters())]
 
 
 def with_own_parameters(model: nn.Module, blocks: dict[str, nn.Module]) -> dict[str, nn.Module]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from torch import nn
 
+from weft.engine.model.blocks import has_own_blocks
 from weft.engine.preflight.abridgement import Abridgement
 from weft.task import Task
 
@@ -15,7 +16,7 @@ def is_gathered_at_once(task: Task, model: nn.Module, grain_bytes: int) -> bool:
     """
     params = list(model.parameters())
     return (
-        type(task).blocks is Task.blocks
+        not has_own_blocks(task, model)
         and len({p.dtype for p in params}) == 1
         and Abridgement.of(model).param_bytes < grain_bytes
     )

@@ -13,11 +13,12 @@ from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
 from torch.utils.weak import WeakIdKeyDictionary
 
-from weft.engine.model.blocks import outermost, with_own_parameters
+from weft.engine.model.blocks import with_own_parameters
 from weft.engine.optimizers.parameter_replacement import keeping_attributes
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import full_tensor, local
 from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder
+from weft.task_support.default_blocks import outermost
 from weft.user_code.patching import Patches
 
 
