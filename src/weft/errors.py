@@ -253,6 +253,8 @@ def to_wire(error: BaseException, traceback: str = "") -> dict[str, Any]:
     kind = type(error).__name__
     ranks = list(getattr(error, "ranks", ()))
     wire = {"kind": kind, "message": sanitize(str(error)), "traceback": sanitize(traceback), "ranks": ranks}
+    if isinstance(error, WeftError) and type(error).__module__ != __name__:
+        wire["public_kind"] = next(base.__name__ for base in type(error).__mro__ if base.__module__ == __name__)
     if isinstance(error, WeftError) and error.wire_fields:
         wire |= {name: sanitize(text) for name, text in error.wire_fields.items()}
     return wire

@@ -341,6 +341,8 @@ class ProcessMonitor:
 
 def failure_of(exited: Exited, role: str, is_frozen: bool = False) -> Failure:
     error = exited.error or {}
+    if error.get("traceback"):
+        logger.debug("%s %d raised:\n%s", role, exited.member, error["traceback"])
     failure = Failure(
         member=exited.member,
         role=role,

@@ -11,7 +11,7 @@ from weft.clusters.process_monitor import ProcessMonitor
 from weft.errors import DeadlineExceeded, MemberFailed, TaskError, WeftError
 from weft.resilience.failure_policy import Failure
 from weft.utils.status import show_status
-from weft.utils.tracebacks import for_user, frames_of_task
+from weft.utils.tracebacks import for_user, frames_of_task, without_own_frames
 
 SILENCE_S = 30.0  # added to the timeout, which already bounds every wait inside a worker
 
@@ -76,16 +76,18 @@ def _error_of(failure: Failure, raised: dict[str, Any] | None, doing: str, who: 
             signal=failure.signal,
             traceback=for_user(failure.traceback),
         )
-    if not hasattr(errors, failure.kind) and failure.is_out_of_memory:  # Weft's own frames would explain nothing
+    kind = raised.get("public_kind", failure.kind)
+    is_foreign = not hasattr(errors, kind)
+    if is_foreign and failure.is_out_of_memory:  # a library's frames would explain nothing
         text = f"The task does not fit in memory{failure.where} {doing}. {failure.cause}"
         return TaskError(f"{text}\n{frames_of_task(failure.traceback)}".rstrip())
-    if not hasattr(errors, failure.kind) and failure.is_setup_error:
+    if is_foreign and failure.is_setup_error:
         return TaskError(f"The setup of the GPU{failure.where} failed {doing}. {failure.cause}")
-    if not hasattr(errors, failure.kind):
-        return TaskError(f"The task failed{failure.where} {doing}:\n{for_user(failure.traceback).rstrip()}")
+    if is_foreign:
+        return TaskError(f"The task failed{failure.where} {doing}:\n{without_own_frames(failure.traceback).rstrip()}")
     if failure.where:
         raised["message"] = f"On {failure.host}: {failure.message}"
-    return errors.from_wire(raised)
+    return errors.from_wire(raised | {"kind": kind})
 
 
 def call_all(

@@ -799,10 +799,9 @@ def render_error(error: WeftError) -> RenderableType:
     parts = [Text.assemble(("error: ", "bold red"), (first, "red")), *(Text(line) for line in more)]
     if isinstance(error, MemberFailed) and error.traceback and not error.page:
         parts.append(_traceback(f"traceback of process {error.member}:", error.traceback))
-    if isinstance(error, MemberFailed) and error.page:
-        parts += [Text(f"  {line}".rstrip(), "dim") for line in error.page.splitlines()]
     rest = after.split("\n")[1:]
-    if isinstance(error, MemberFailed) and error.page:
+    if isinstance(error, MemberFailed) and error.page and not error.cause.startswith("Mismatch:"):  # it explains itself
+        parts += [Text(f"  {line}".rstrip(), "dim") for line in error.page.splitlines()]
         rest = [line for line in rest if line not in error.page]
     parts += [Text(line, "dim" if line.startswith("(then, because of it") else "") for line in rest]
     return Group(*parts)

@@ -24,7 +24,7 @@ from weft.sites.site_file import SiteFile
 from weft.sites.site_trainer import Refused
 from weft.sites.tensors import pack
 from weft.task_support.logged_values import PREFIX
-from weft.utils.tracebacks import for_user
+from weft.utils.tracebacks import without_own_frames
 
 Say = Callable[[str], None]
 RETRY_S = (0.2, 5.0)  # the shortest and the longest pause between attempts to connect
@@ -88,7 +88,7 @@ def task_errors() -> Iterator[None]:
     except (WeftError, OSError):
         raise
     except Exception as error:
-        raise TaskError(f"The task failed:\n{for_user(traceback.format_exc()).rstrip()}") from error
+        raise TaskError(f"The task failed:\n{without_own_frames(traceback.format_exc()).rstrip()}") from error
 
 
 def run_site(path: Path, log: Say) -> None:

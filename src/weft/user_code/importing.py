@@ -17,7 +17,7 @@ from types import ModuleType
 from weft.errors import TaskError, WeftError
 from weft.user_code.pinned_sources import PINNED, PinnedLoader
 from weft.utils.python_versions import default_to_fork
-from weft.utils.tracebacks import for_user
+from weft.utils.tracebacks import without_own_frames
 
 #: True while a user's code is being imported.
 IMPORTING: ContextVar[bool] = ContextVar("importing", default=False)
@@ -99,7 +99,9 @@ class Importer:
             if frame.filename != __file__ and frame.name != "get_code" and not frame.filename.startswith("<frozen")
         ]
         lines = traceback.format_list(frames) + traceback.format_exception_only(error)
-        return self.error(f"{place} raised {type(error).__name__} on import:\n{for_user(''.join(lines))}".rstrip())
+        return self.error(
+            f"{place} raised {type(error).__name__} on import:\n{without_own_frames(''.join(lines))}".rstrip()
+        )
 
 
 def _suggest_file(path: Path) -> str:

@@ -4,23 +4,47 @@ from __future__ import annotations
 
 import re
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1]
 LIBRARIES = ("site-packages", "dist-packages", "<frozen ", "/lib/python3")
-_FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line \d+.*\n(?:    .*\n)*', re.MULTILINE)
+_FRAME = re.compile(r'^  File "(?P<file>[^"\n]+)", line (?P<line>\d+).*\n(?:    .*\n)*', re.MULTILINE)
+_CHAINING = re.compile(r"(\n(?:During handling of the above exception|The above exception was the direct).*:\n\n)")
+_HEADER = "Traceback (most recent call last):\n"
+#: Matches the traceback of an exception whose class Weft defines.
+_OWN_ERROR = re.compile(rf"(?:{re.escape(_HEADER)})?(?:  .*\n)*weft\.(?!tasks\.)")
 
 
 def for_user(traceback: str) -> str:
-    """Shorten a formatted traceback to the part that helps the author of a task.
+    """Shorten a formatted traceback to what it adds to the error's message for the author of a task.
 
-    If the traceback passes through user code, Weft's frames are removed. Without user code, the result is "" for a Weft
-    error, whose message is sufficient, and the full traceback for any other exception.
+    For one of Weft's errors, that is only the exceptions in the task that have led to it, and usually "".
     """
-    files = [frame["file"] for frame in _FRAME.finditer(traceback + "\n")]
-    if all(is_library(file) for file in files):
-        return "" if re.search(r"^weft\.errors\.", traceback, re.MULTILINE) else traceback
-    return _FRAME.sub(lambda frame: "" if is_own(frame["file"]) else frame[0], traceback + "\n")[:-1]
+    errors = _CHAINING.split(traceback)[::2]
+    if not _OWN_ERROR.match(errors[-1]):
+        return without_own_frames(traceback)
+    causes = [error for error in errors if frames_of_task(error) and not _OWN_ERROR.match(error)]
+    return "\n".join(map(without_own_frames, causes))
+
+
+def without_own_frames(traceback: str) -> str:
+    """Remove Weft's frames from a formatted traceback, and keep those of the task and of libraries.
+
+    If an unexpected exception has not passed through the task, a last line names the place in Weft, for a bug report.
+    """
+    frames = list(_FRAME.finditer(traceback + "\n"))
+    own = [frame for frame in frames if is_own(frame["file"])]
+    # These frames only enter or leave one of Weft's context managers.
+    helpers = [one for one, inner in pairwise(frames) if one["file"].endswith("/contextlib.py") and inner in own]
+    hidden = {frame.start() for frame in own + helpers}
+    text = _FRAME.sub(lambda frame: "" if frame.start() in hidden else frame[0], traceback + "\n")[:-1]
+    text = re.sub(rf"^{re.escape(_HEADER)}(?! )", "", text, flags=re.MULTILINE)
+
+    if own and not frames_of_task(traceback) and not _OWN_ERROR.match(_CHAINING.split(traceback)[-1]):
+        place = f"{Path(own[-1]['file']).relative_to(PACKAGE.parent)}:{own[-1]['line']}"
+        return f"{text.rstrip()}\nWeft was at {place}. --verbose shows the full traceback.\n"
+    return text
 
 
 def frames_of_task(traceback: str) -> str:

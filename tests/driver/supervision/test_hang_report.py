@@ -86,7 +86,8 @@ def test_report_shows_the_line_of_a_rank_stuck_in_the_loss(tmp_path: Path, link:
     with pytest.raises(MemberFailed) as caught:
         weft.run(Stuck(how, str(tmp_path / "marker")), **JOB, link=link, cluster=cluster, run_dir=run_dir)
     page, m = (run_dir / "hang.txt").read_text(), caught.value.member
-    assert page == caught.value.page
+    assert line_of(how) in caught.value.page
+    assert "loop.py" not in caught.value.page.partition("(process ")[2]
     assert f"The last activity of each rank is in {run_dir / 'hang.txt'}" in str(caught.value)
     assert f"Worker {m} is at {line_of(how)}: " in str(caught.value)
     first, line, *rest = page.split("\n\n")

@@ -108,7 +108,7 @@ def error_of(failed: FailedAttempt, reason: str, folder: RunFolder, step: int, d
         signal=first.signal,
         # a secondary failure's traceback only shows a waiting process
         traceback="" if first.is_secondary else for_user(first.traceback),
-        page="" if hang is None else hang.page(),
+        page="" if hang is None else hang.page(full_stacks=False),
     )
 
 

@@ -196,7 +196,8 @@ class Hang:
         source = f": {at.source}" if at.source else ""
         return f"{name} is at {at}{source}"
 
-    def page(self) -> str:
+    def page(self, full_stacks: bool = True) -> str:
+        """Return the report. Without ``full_stacks``, it has only the task's frames."""
         call = self.call
         m = self.missing.member
         title = f"{self.missing.role} {m}: {self.missing.cause}" if self.missing.cause else ""
@@ -209,17 +210,17 @@ class Hang:
                 f"{self.missing.role.capitalize()} {m} did not reach call {call.number} of group {call.group!r}, "
                 f"{call.what} (step {call.step}), within {self.deadline_s:g} s"
             )
-        parts = [title, self.line() + ".", self._member(m)]
+        parts = [title, self.line() + ".", self._member(m, full_stacks)]
         for members in self._groups:
             if len(members) < MANY:
-                parts += map(self._member, members)
+                parts += [self._member(member, full_stacks) for member in members]
             else:
                 heading = f"{self._count(members)} are in the same place. The first is"
-                parts.append(f"{heading}\n{self._member(members[0])}")
+                parts.append(f"{heading}\n{self._member(members[0], full_stacks)}")
         parts.append("What to do: " + self.advice())
         return "\n\n".join(parts) + "\n"
 
-    def _member(self, member: int) -> str:
+    def _member(self, member: int, full_stack: bool) -> str:
         snapshot = self.snapshots.get(member)
         failure = self._failed(member)
         last_seen = f"last seen {self.silent_s[member]:.1f} s ago" if member in self.silent_s else "never seen"
@@ -236,9 +237,9 @@ class Hang:
             lines.append(f"  last call: {_call(snapshot)}{_since(snapshot)}")
         if member in self.in_nccl:
             lines.append(f"  {IN_NCCL}: {self.in_nccl[member]}")
-        return "\n".join(lines + self._stack_lines(member, failure))
+        return "\n".join(lines + self._stack_lines(member, failure, full_stack))
 
-    def _stack_lines(self, member: int, failure: Failure | None) -> list[str]:
+    def _stack_lines(self, member: int, failure: Failure | None, full_stack: bool) -> list[str]:
         lines = []
         frames = self._frames(member)
         was_waiting = bool(failure.blames) if failure else member != self.missing.member
@@ -250,7 +251,7 @@ class Hang:
                 lines.append(f"    {frame}")
                 if frame.source:
                     lines.append(f"        {frame.source}")
-        if rest := [f for f in frames if f not in users]:
+        if full_stack and (rest := [f for f in frames if f not in users]):
             lines.append("  full stack, innermost first:" if users else "  stack, innermost first:")
             shown = frames if users else rest
             lines += [f"    {f}" for f in shown[:MAX_FRAMES]]

@@ -14,7 +14,7 @@ from weft.report.formatting import format_members, format_seconds
 from weft.report.history import History, Mark
 from weft.report.html_elements import html_table, markup, note
 from weft.report.intervals import MANY_WORKERS
-from weft.utils.tracebacks import for_user
+from weft.utils.tracebacks import without_own_frames
 
 MAX_EVENTS = 300
 ROUTINE = ("saved", "started")  # omitted first if there are too many events
@@ -69,5 +69,5 @@ def _traceback(failure: Event | None) -> Markup:
     return markup(
         "<h3>Traceback of {}</h3><pre>{}</pre>",
         format_members(failure.role, [failure.member]),
-        for_user(failure.values["traceback"]).rstrip(),
+        without_own_frames(failure.values["traceback"]).rstrip(),
     )

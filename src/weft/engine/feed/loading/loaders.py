@@ -28,7 +28,7 @@ from weft.machine.linux import uncontended_time
 from weft.machine.resource_limits import memory_left
 from weft.machine.resource_usage import private_bytes
 from weft.utils.manual_pages import with_page
-from weft.utils.tracebacks import for_user
+from weft.utils.tracebacks import without_own_frames
 from weft.verification import is_due
 
 MAX_AUTO = 16
@@ -238,7 +238,7 @@ class Loaders:
 
     def _fail(self, error: Exception) -> None:
         self.close()
-        self._set_back(f"A {self.name} loader failed: {for_user(str(error))}", is_reported=True)
+        self._set_back(f"A {self.name} loader failed: {without_own_frames(str(error))}", is_reported=True)
 
     def give_up(self) -> None:
         self.count = 0
