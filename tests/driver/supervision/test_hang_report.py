@@ -6,6 +6,7 @@ Frozen ranks are tested in test_recovery.py.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import threading
@@ -140,7 +141,9 @@ def test_command_line_prints_the_hang_report(tmp_path: Path, launch: tuple[str, 
     assert f"is at {line_of('sleep')}: time.sleep(1e6)" in page.split("\n\n")[1]
     assert "and not finished" in page
     shown = [line.strip() for line in done.stderr.splitlines()]
-    assert {line.strip() for line in page.splitlines()} <= set(shown)
+    without_stacks = re.sub(r"  (full )?stack, innermost first:\n(    .*\n)+", "", page)
+    assert {line.strip() for line in without_stacks.splitlines()} <= set(shown)
+    assert "stack, innermost first:" not in shown
     last = f"The last activity of each rank is in {run_dir / 'hang.txt'}"
     assert shown[-1] == last if launch == LOCAL else last in shown
 

@@ -82,6 +82,7 @@ class Clamping(Regression):
 
 
 @pytest.mark.multiprocess
+@pytest.mark.filterwarnings("ignore:Splitting saves almost no memory")
 @pytest.mark.parametrize(
     ("task", "pattern"),
     [
