@@ -23,7 +23,7 @@ from tests.generated.judge import judging
 from tests.support.tiers import rest_full
 
 SAMPLE = [Case.parse(name) for name in samples.CI + samples.FULL]
-ROUND = 1000  # CONTRIBUTING.md says that this many cases cover all pairs
+ROUND = 1200  # CONTRIBUTING.md says that this many cases cover all pairs
 
 
 @pytest.fixture(scope="module")
