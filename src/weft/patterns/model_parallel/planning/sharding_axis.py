@@ -74,7 +74,8 @@ class ShardingPlan(AxisPlan):
             gathers = 2
         nbytes = all_gather_bytes(transport, shard_bytes, self.size)
         nbytes += reduce_scatter_bytes(transport, split.held_bytes(trainable(params)) * self.size, self.size, bytes_for)
-        exchanges = (gathers + 1) * len(self.sharding.block_bytes) + 2
+        num_blocks = len(self.sharding.block_bytes)
+        exchanges = (gathers + 1) * num_blocks + (3 if num_blocks else 2)  # the root's two, and the vote on the blocks
         passes = self.facts.passes_per_step(split.accumulate)
         return Traffic(nbytes * passes, exchanges * passes)
 

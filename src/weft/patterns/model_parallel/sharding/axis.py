@@ -62,9 +62,7 @@ class ShardingAxis(Axis):
         facts = self.facts
         sparse = [p.name for p in self.ctx.facts.model.params if p.sparse]
         blocks = {name: model.get_submodule(name) for name in facts.block_bytes}
-        self.sharder.apply(
-            model, blocks.values(), prepare=inner, outside=facts.used_outside, replicated=sparse
-        )
+        self.sharder.apply(model, blocks.values(), prepare=inner, outside=facts.used_outside, replicated=sparse)
         link_requires_grad(model)
         gather_in(facts.gather_dtype, model, facts.gathered_in_half)
         links = [self.link, self.position.link_on(DATA)] if self.position.is_hybrid else [self.link]

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.autograd import Variable
 from torch.distributed.fsdp import FSDPModule
 
-from weft.comm.link import Link
+from weft.comm.link import Link, SoloLink
 from weft.patterns.model_parallel.sharding.agreement import MEETING, Agreement, Request
 from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder, gathered_gradients, is_reduced
 from weft.patterns.model_parallel.sharding.outside_uses import OutsideUses
@@ -83,10 +83,11 @@ class FSDPRoot:
     ) -> None:
         self.model = model
         self.sharder = sharder
-        self.link = link
+        self.link = link if blocks else SoloLink()  # without blocks, there is nothing to agree on
         self.state = cast(FSDPModule, model)._get_fsdp_state()
         self.units: list[Unit] = []
         by_module = {module: self._add_units(module) for module in (model, *blocks)}
+        self._root_units = by_module[model]
         self._owners = {param: unit for unit in self.units for param in unit.group.fsdp_params}
         self._uses_in_loss = OutsideUses(list(self._owners), self._pinned)
         self._uses_in_evaluation = OutsideUses(list(self._owners), self._copied)
@@ -131,7 +132,7 @@ class FSDPRoot:
 
     @contextmanager
     def evaluating(self) -> Iterator[None]:
-        with self._forward(plan=()) as agreement:
+        with self._forward(plan=[Request(unit.index) for unit in self._root_units]) as agreement:
             with self._uses_in_evaluation.watching():
                 yield
             agreement.finish()
@@ -171,9 +172,8 @@ class FSDPRoot:
             self._agreement = Agreement(self.link, self._backward_order, self._serve)
             if self.sharder.overlap is not None:
                 self.sharder.overlap.stop_prefetching()
-        for unit in self.units:
-            if unit.state is self.state:
-                unit.group.pre_backward(default_prefetch=not self.state._states_to_backward_prefetch)
+        for unit in self._root_units:
+            unit.group.pre_backward(default_prefetch=not self.state._states_to_backward_prefetch)
 
     def _end_backward(self) -> None:
         """Reduce the root, and the blocks that are pinned or whose inputs need no gradient."""
