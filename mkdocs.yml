@@ -82,6 +82,7 @@ nav:
       - tensor: tensor.md
       - pipeline: pipeline.md
       - mesh: mesh.md
+      - Tested architectures: architectures.md
       - ps: parameter_server.md
       - Large embedding tables: embeddings.md
       - federated: federated.md
