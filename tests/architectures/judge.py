@@ -20,7 +20,7 @@ from tests.architectures.task import Job
 from torch import Tensor
 
 import weft
-from weft.errors import NotEquivalent
+from weft.errors import Interrupted, NotEquivalent
 from weft.finished_run.difference import final_parameters
 
 PRELOAD = ["tests.architectures.preloaded"]
@@ -48,6 +48,8 @@ def judge(recipe: Recipe, mode: str, verbose: bool = False) -> Outcome:
                 result = weft.run(
                     task, pattern, "local", workers=2, check_equivalence=STEPS, run_dir=folder, quiet=not verbose
                 )
+        except Interrupted:
+            raise
         except (Exception, Timeout) as error:
             if verbose:
                 traceback.print_exception(error)
