@@ -74,12 +74,13 @@ def train(recipe: Recipe, lora: bool = False) -> Trained:
         optimizer.zero_grad()
         recipe.loss(model, default_collate(examples[step * BATCH : (step + 1) * BATCH])).backward()
         optimizer.step()
+    last = {name: p.detach().clone() for name, p in params.items()}  # a model may rescale its weights for inference
 
     with torch.no_grad():
         loss = recipe.loss(model.eval(), default_collate(examples[-BATCH:]))
     if not loss.isfinite():
         raise Unusable("Its loss is not finite.")
-    return Trained(first, {name: p.detach() for name, p in params.items()}, loss.item())
+    return Trained(first, last, loss.item())
 
 
 def bounded(function: Callable[..., Any], *args: Any) -> Any:

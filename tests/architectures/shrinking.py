@@ -14,6 +14,8 @@ LAYERS = 4
 HEADS = 4
 VOCABULARY = 512
 SPECIAL_TOKENS = 32  # the data uses only the tokens above these
+LARGEST_STD = 0.1  # larger initial weights amplify rounding errors until no comparison is possible
+USUAL_STD = 0.02
 WIDTHS = (128, 192, 256, 384)
 
 DEPTH = r"(num|n)_(hidden_|decoder_|encoder_)?layers?|(de|en)coder_layers|num_blocks|depth|num_layers_per_stack"
@@ -44,7 +46,7 @@ def size_limits(width: int) -> dict[str, int]:
         r".*(experts|expert_num)": 4,
         r"n_groups?|topk_group|num_expert_group|o_groups": 1,
         r"first_k_dense_replace|num_dense_layers|.*_layer_offset": 1,
-        r".*(_layer_period|_every_n_layers|layer_group_size)": 2,
+        r".*(_layer_period|_every(_n_layers)?|layer_group_size)": 2,
         r"num_kv_shared_layers": 0,
         r".*(state_size|d_state|chunk_size|dt_rank|time_step_rank)": 16,
         r".*sliding_window(_size)?": 8,
@@ -74,6 +76,8 @@ def shrunk(config: Any, width: int, explicit: tuple[type, ...]) -> dict[str, Any
             settings[name] = kind | shrunk(value, width, explicit)
         elif re.fullmatch(SWITCHED_OFF, name) and type(value) in (int, float):
             settings[name] = type(value)(0)
+        elif name in ("init_std", "initializer_range") and (value or 0) > LARGEST_STD:
+            settings[name] = USUAL_STD
         elif name == "is_decoder":  # an encoder such as BERT is causal only with this
             settings[name] = True
         elif type(value) is int and re.search(r"token_(id|index)$", name):
