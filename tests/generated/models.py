@@ -376,6 +376,28 @@ class RandomLayerDrop(Plain):
         return LayerDropNet((0.0, 0.3, 0.3, 0.3, 0.3))
 
 
+class TowerNet(Net):
+    """Passes some examples through a tower, as a vision-language model does with those that have an image."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tower = nn.Sequential(Block(), Block())
+
+    def forward(self, tokens):
+        x = self.layers[0](self.embedding(tokens))
+        rows = (tokens[:, 0] % 9 == 4).nonzero().flatten()  # some global batches have none
+        if len(rows):
+            x = x.index_add(0, rows, self.tower(x[rows]))
+        for layer in self.layers[1:]:
+            x = layer(x)
+        return self.head(x)
+
+
+class OptionalTower(Plain):
+    def build(self):
+        return TowerNet()
+
+
 class FusedScale(torch.autograd.Function):
     """Stores its result over the incoming gradient, as fused kernels do."""
 
@@ -816,6 +838,7 @@ MODELS = [
     Model("new_head", NewHead, has_parent=True, parent="plain"),
     Model("teacher", WithTeacher),
     Model("stochastic_depth", StochasticDepth, is_random=True),
+    Model("optional_tower", OptionalTower),
     Model("layerdrop", LayerDrop),
     Model(  # docs/pipeline.md#limits
         "random_layerdrop",

@@ -47,6 +47,8 @@ FULL = [
     "teacher,hf_table,hf.take,tensor,accumulate3,lengths,clip,to_pipeline,step10,named_sets",
     "stochastic_depth,augmented,sharded,loaders2,recompute,kill",
     "layerdrop,mesh_pipeline,workers4,accumulate3,lengths,no_validation",
+    "optional_tower,zero_bubble,workers3,accumulate3,adam,clip,kill",
+    "optional_tower,mesh_pipeline,workers4,adam,stop",
     "custom_backward,pipeline,autocast_fp16,recompute",
     "derived,wds_ordered,wds.listed,wds.detshuffle,divided,localsgd_1,accumulate3,lengths,copy,step10",
     "tally,hf_table,hf.interleave,hf.skip,hf.repeat_forever,sharded,workers3,accumulate3,lengths,kill",

@@ -39,7 +39,7 @@ from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.engine.step.training_data import split_microbatches
 from weft.job.equivalence_plan import EquivalenceRequest
 from weft.patterns import registry
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.pipeline.stage_runner import seeded_as_stages
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.task import Parameters, Task
 from weft.task_support.members import find_hook
@@ -166,18 +166,13 @@ class ReferenceLoop:
         """
         if self.pipeline is None or self.pipeline.chunks:
             return lambda loss: loss()
-        items = self.pipeline.items
-        seed = (key_int(self.seed, "step", rank, self.step) >> 1) + microbatch * len(items)
+        pipeline = self.pipeline
+        seed = (key_int(self.seed, "step", rank, self.step) >> 1) + microbatch * len(pipeline.items)
 
         def compute(loss: Callable[[], Tensor]) -> Tensor:
-            staged = StagedModel(self.task, self.model, [item.name for item in items[:-1]])
-            staged.on_item = lambda item: seed_everything(seed + item)
-            try:
-                with preserve_host_rng():
-                    made: Tensor = staged.run(loss, range(len(items)))
-            finally:
-                staged.close()
-            return made
+            with preserve_host_rng(), seeded_as_stages(self.task, self.model, pipeline, seed):
+                seed_everything(seed)
+                return loss()
 
         return compute
 

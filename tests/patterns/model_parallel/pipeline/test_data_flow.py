@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 import pytest
 import torch
+from msgspec.structs import replace
 from tests.support.patterns.pipeline import STEPS, train
 from tests.support.reference import Regression, distance, train_reference
 from torch import nn
@@ -21,6 +22,7 @@ from weft.patterns.model_parallel.pipeline.backward import full_backward, input_
 from weft.patterns.model_parallel.pipeline.preflight import learn
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.pipeline.surprises import Surprise
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 
 pytestmark = pytest.mark.usefixtures("split_finely")
@@ -339,12 +341,17 @@ def test_only_live_tensors_are_sent():
     assert [item.output_bytes / batch[0].nbytes for item in facts.items] == [2, 3, 2, 0]
 
 
-def test_a_path_that_the_trace_missed_is_an_error():
+def test_a_stage_reports_what_it_lacks_on_a_path_that_the_trace_missed():
     task = Wired(by_size)
     data = task.data()[0]
     facts = learn(task, task.model(), data[:5], data[:2])
-    with pytest.raises(TaskError, match="add needs a tensor that this stage does not have"):
-        run_stages_separately(task, task.model(), facts, [range(2), range(2, 4)], data[:7])
+    model = task.model()
+    stages = [range(2), range(2, 4)]
+    with pytest.raises(Surprise, match="add needs a tensor that this stage does not have") as caught:
+        run_stages_separately(task, model, facts, stages, data[:7])
+    facts = replace(facts, flow=caught.value.needs.added_to(facts.flow))
+    loss, _ = run_stages_separately(task, model, facts, stages, data[:7])
+    torch.testing.assert_close(loss, task.loss(model, data[:7]))
 
 
 @pytest.mark.multiprocess

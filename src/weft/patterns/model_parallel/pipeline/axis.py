@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
 import torch
+from msgspec import convert
 from torch import nn
 
 from weft.comm.link import all_gather_object
@@ -17,11 +19,12 @@ from weft.engine.optimizers.parameter_replacement import replace_parameters
 from weft.engine.step.forward_backward import Precision
 from weft.errors import TaskError
 from weft.patterns.model_parallel.axis import Axis, AxisSetup
-from weft.patterns.model_parallel.dtensors import local, placed_like
 from weft.patterns.model_parallel.layout import PIPELINE
 from weft.patterns.model_parallel.pipeline.borrowed_parameters import BorrowedParameters, WritableParameters
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, SeededCall
+from weft.patterns.model_parallel.pipeline.shared_parameters import SharedParameters
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
+from weft.patterns.model_parallel.pipeline.surprises import Needs, Surprise
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule.schedules import find
 from weft.patterns.model_parallel.planning.schedule_choice import AUTO, CHANNEL
@@ -56,7 +59,7 @@ class PipelineAxis(Axis):
         )
         inner(model)
 
-        self._shared_by_stages = [p for name, p in model.named_parameters() if len(position.holders(name)) > 1]
+        self.shared = SharedParameters(model, position)
         ranks = next(ranks for ranks in position.layout.groups(PIPELINE) if position.rank in ranks)
         self.executor = PipelineExecutor(self.ctx, model, self.facts, self.chosen, position.pipeline_rank, ranks)
         self.cleanup.callback(self.executor.close)
@@ -78,18 +81,42 @@ class PipelineAxis(Axis):
             else:
                 verifier.passed(Check.SPLIT_BACKWARD)
 
-    # Training
+    # Paths that the preflight has not seen
 
-    @contextmanager
-    def training(self) -> Iterator[None]:
-        """All-reduce the gradients of parameters that are shared by stages on different workers."""
-        yield
-        for p in self._shared_by_stages:
-            if p.requires_grad:
-                grad = torch.zeros_like(local(p), device=self.ctx.device) if p.grad is None else local(p.grad)
-                self.link.all_reduce([grad])
-                if not p.is_meta and p.grad is None:
-                    p.grad = placed_like(grad, p)
+    def meet_needs(self) -> list[int]:
+        """Give the stages what they have lacked, and return the numbers of the calls that must be repeated.
+
+        All workers of the pipeline call this together. It raises the surprise if nothing would change.
+        """
+        staged = self.executor.staged
+        by_rank = all_gather_object(self.link, list(self.executor.needs.items()))
+        self.executor.needs.clear()
+        reports = [(rank, number, convert(needs, Needs)) for rank, own in enumerate(by_rank) for number, needs in own]
+        flow = staged.flow
+        for _, _, needs in reports:
+            if not needs.parameters and needs.added_to(staged.flow) == staged.flow:
+                raise Surprise(needs)
+            flow = needs.added_to(flow)
+        for rank, _, needs in reports:
+            self.shared.lend(needs.parameters, rank)
+        if flow != staged.flow:
+            staged.follow(flow)
+        return sorted(number for _, number, _ in reports)
+
+    def run_calls(self, calls: Iterator[SeededCall], count: int) -> list[Any]:
+        """Run ``count`` calls through the stages without gradients. Only the last stage returns their results."""
+        calls, copies = itertools.tee(calls)
+        with self.shared.borrowing():
+            results = self.executor.evaluate(calls, count)
+        taken = list(itertools.islice(copies, count))
+        pending = list(range(count))
+        while pending := [pending[number] for number in self.meet_needs()]:
+            with self.shared.borrowing():
+                repeated = self.executor.evaluate((taken[number] for number in pending), len(pending))
+            results |= {pending[number]: result for number, result in repeated.items()}
+        return [results[number] for number in sorted(results)]
+
+    # Training
 
     def before_forward(self) -> None:
         self.check_frozen()
@@ -140,7 +167,7 @@ class PipelineAxis(Axis):
                 seed = int(torch.randint(1 << 62, ()))
                 yield from (SeededCall(partial(call, method, batch), seed) for method in methods)
 
-        results = self.executor.evaluate(calls(), count * len(methods))
+        results = iter(self.run_calls(calls(), count * len(methods)))
         for number, parts in enumerate(results):
             loss = next(results) if loss_aside else None
             yield validate_sums(task, loaded[number], parts, lambda: loss)  # noqa: B023

@@ -57,10 +57,13 @@ def input_gradient(
     )
 
     outputs, grads = differentiable(outputs, grads)
-    if not inputs or not outputs:
+    edges = [get_gradient_edge(t) for t in outputs]
+    ends = [edge.node for edge in edges]
+    reached: set[Any] = set()
+    if inputs:
+        reached, _ = reverse_closure([get_gradient_edge(t).node for t in inputs], set(), construct_reverse_graph(ends))
+    if reached.isdisjoint(ends):
         return gradients_of(inputs), lambda: torch.autograd.backward(outputs, grads)
-    ends = [get_gradient_edge(t).node for t in outputs]
-    reached, _ = reverse_closure([get_gradient_edge(t).node for t in inputs], set(), construct_reverse_graph(ends))
     if not reached.issuperset(ends):  # torch would lose the gradients of an output that depends on no input
         return full_backward(outputs, grads, inputs), lambda: None
     roots = [t.clone() if t._is_view() or t.is_leaf else t for t in outputs]  # torch detaches them in place
@@ -71,7 +74,14 @@ def input_gradient(
         raise cause from cause.__cause__
 
     def later() -> None:
-        stage_backward_weight(iter(weights), groups)
+        # A module that is called several times joins the graph in several places. The pass of one group then crosses
+        # the nodes of others, and torch may put a weight in two groups, which would count its gradient twice.
+        grouped = [node for group in groups for node in group["params"]]
+        if len(set(grouped)) < len(grouped):
+            torch.autograd.backward(edges, grads, inputs=weights)
+        else:
+            is_shared = any(len(group["intermediates"]) > 1 for group in groups)
+            stage_backward_weight(iter(weights), groups, retain_graph=is_shared)
 
     return gradients_of(inputs), later
 

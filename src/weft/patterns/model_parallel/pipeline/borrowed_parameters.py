@@ -16,13 +16,22 @@ from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.torch_functions import FLAGS, value_inputs, with_stand_in
 
 
+def broadcast_from_holder(tensor: Tensor, name: str, position: MeshPosition) -> Tensor:
+    """Return the values of the parameter or buffer ``name``. All workers of a pipeline call this together."""
+    part = local(tensor).detach()
+    if part.is_meta:
+        part = torch.empty_like(part, device=position.device)
+    part = part.contiguous()
+    position.link_on(PIPELINE).broadcast([part], root=position.holders(name)[0])
+    return placed_like(part, tensor)
+
+
 class BorrowedParameters(TorchFunctionMode):
     """A mode in which all workers of a pipeline run the whole model. Each parameter is broadcast when it is used."""
 
     def __init__(self, model: nn.Module, position: MeshPosition) -> None:
         super().__init__()
         self.position = position
-        self.link = position.link_on(PIPELINE)
         self.names = {tensor: name for name, tensor in (*model.named_parameters(), *model.named_buffers())}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
@@ -32,12 +41,7 @@ class BorrowedParameters(TorchFunctionMode):
         return func(*with_stand_in(func, args, self.position.device), **(kwargs or {}))
 
     def _borrow(self, tensor: Tensor) -> Tensor:
-        part = local(tensor).detach()
-        if part.is_meta:
-            part = torch.empty_like(part, device=self.position.device)
-        part = part.contiguous()
-        self.link.broadcast([part], root=self.position.holders(self.names[tensor])[0])
-        return placed_like(part, tensor)
+        return broadcast_from_holder(tensor, self.names[tensor], self.position)
 
 
 class WritableParameters(BorrowedParameters):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any, NamedTuple
@@ -143,6 +143,11 @@ class DataFlowTracer(Tape):
         super().end_item(output)
         self._here = Origin(self.item)
 
+    def skip_to(self, item: int, tensors: list[Tensor]) -> None:
+        self._hand_over(tensors)
+        super().skip_to(item, tensors)
+        self._here = Origin(self.item)
+
     def trace(self, code: Callable[[], Any]) -> None:
         """Run ``code``, and also follow the values that modules pass on in their attributes."""
         origins: dict[tuple[int, str], Origin] = {}
@@ -235,11 +240,21 @@ def storage_of(tensor: Tensor) -> StorageWeakRef | None:
 
 
 def trace_data_flow(
-    task: Task, model: nn.Module, names: Sequence[str], calls: Sequence[TaskCall], written: Collection[str]
-) -> tuple[DataFlow, dict[str, list[int]]]:
-    """Return the data flow of ``calls`` through the blocks ``names``, and the items that use each parameter and buffer.
+    task: Task,
+    model: nn.Module,
+    names: Sequence[str],
+    calls: Sequence[TaskCall],
+    written: Collection[str],
+    closed: Collection[str] = (),
+) -> tuple[DataFlow, dict[str, list[int]], list[bool]]:
+    """Trace ``calls`` through the blocks ``names``. The first call is one of training, and the others may skip blocks.
 
-    ``written`` names the buffers that a training step writes to.
+    Args:
+        written: The buffers that a training step writes to.
+        closed: The modules that must remain one call on the tape if they do not run.
+
+    Returns:
+        The data flow, the items that use each parameter and buffer, and whether each call has skipped blocks.
     """
     flow = DataFlow()
     opened = None
@@ -247,18 +262,55 @@ def trace_data_flow(
         opened = flow.opened
         flow = DataFlow(opened=set(opened))
         traced_uses: dict[str, set[int]] = defaultdict(set)
+        skips = []
         with closing(StagedModel(task, model, names, flow)) as staged:
             staged.track_buffers(written, dict.fromkeys(written, (0,)))
             for call in calls:
+                known = {name: set(items) for name, items in traced_uses.items() if items}
                 with call.on(model) as code:
-                    DataFlowTracer(staged, call.batch, traced_uses).trace(code)
+                    tracer = DataFlowTracer(staged, call.batch, traced_uses)
+                    tracer.trace(code)
+                skips.append(tracer.has_skipped)
+                if tracer.has_skipped:  # a stage borrows what it needs only on this path
+                    traced_uses |= known
+                if call is calls[0]:
+                    flow.item_after_model = tracer.item_after_model
+                    flow.untraced = unused_modules(model, names, traced_uses).difference(closed)
+                    staged.follow(flow)
+                    staged.may_skip = True
 
-    uses = {}
-    for name, _ in (*model.named_parameters(), *model.named_buffers()):
-        # Other batches may need an unused tensor, so it goes with its block, or with the first item.
-        home = (k for k, block in enumerate(names) if name.startswith(f"{block}."))
-        uses[name] = sorted(traced_uses[name]) or [next(home, 0)]
-    return flow, uses
+    state = (*model.named_parameters(), *model.named_buffers())
+    uses = {name: sorted(traced_uses[name]) or [likely_item(name, names)] for name, _ in state}
+    return flow, uses, skips
+
+
+def unused_modules(model: nn.Module, blocks: Sequence[str], uses: Mapping[str, Collection[int]]) -> set[str]:
+    """Name the modules with parameters of which ``uses`` has none. The ``blocks`` and their parents have run."""
+    source = Abridgement.of(model).source
+    used = {p for name, p in model.named_parameters() if uses.get(source(name))}
+    return {
+        name
+        for name, module in model.named_modules()
+        if next(module.parameters(), None) is not None
+        and used.isdisjoint(module.parameters())
+        and not any(f"{block}.".startswith(f"{name}.") for block in blocks)
+    }
+
+
+def likely_item(name: str, blocks: Sequence[str]) -> int:
+    """Return the item for a tensor that only other batches may need. Any other stage would have to borrow it.
+
+    That is the item of its block, or the one that follows the previous entry of its list, or else the first.
+    """
+    item = 0
+    for k, block in enumerate(blocks):
+        if name.startswith(f"{block}."):
+            return k
+        container, _, index = block.rpartition(".")
+        own_index = name.removeprefix(f"{container}.").partition(".")[0]
+        if index.isdigit() and own_index.isdigit() and int(index) < int(own_index):
+            item = k + 1
+    return item
 
 
 def extend_to_skipped_blocks(staged: StagedModel, uses: dict[str, list[int]]) -> None:

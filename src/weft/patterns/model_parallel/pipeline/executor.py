@@ -9,6 +9,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import cached_property
 from typing import Any, NamedTuple
 
 import torch
@@ -29,6 +30,7 @@ from weft.patterns.model_parallel.pipeline.backward import (
     needing_gradients,
 )
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
+from weft.patterns.model_parallel.pipeline.surprises import Needs, Surprise, abandoned, is_abandoned
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
@@ -73,14 +75,14 @@ class PipelineExecutor:
         self.pipeline_rank = pipeline_rank
         self.through_time = facts.through_time
         self.num_items = len(facts.items)
-        trained = {n: p for n, p in model.named_parameters() if p.requires_grad}
-        #: The trainable parameters of each stage.
-        self.weights = [[p for n, p in trained.items() if set(facts.uses[n]) & set(items)] for items in chosen.stages]
         self.program = chosen.program
         self.stages = chosen.stages
         self.staged = StagedModel(ctx.task, model, [item.name for item in facts.items[:-1]], facts.flow)
         self.staged.device = ctx.device  # this worker's stages may have no parameters
         self.staged.track_buffers({b.name for b in ctx.facts.model.running}, facts.uses)
+        self.staged.may_skip = self.staged.may_repeat = not facts.chunks
+        #: What this worker's stages have lacked, by the number of the micro-batch or call.
+        self.needs: dict[int, Needs] = {}
         orders = channel_order(self.program)
         self.rank = pipeline_group[pipeline_rank]
         self.order = issue_order(self.program, pipeline_rank)
@@ -103,11 +105,11 @@ class PipelineExecutor:
 
     def step(
         self, passes: SplitPasses, batches: Sequence[Any], shares: Sequence[float], seed: int, is_last: bool
-    ) -> list[float]:
+    ) -> list[float] | None:
         """Run the forward and backward passes of all micro-batches, and return the loss of each.
 
         Only the worker with the last stage computes the losses. The other workers return zeros. Each stage reports the
-        values that its own part of the code logs.
+        values that its own part of the code logs. After a ``Surprise`` in any stage, all workers return None.
 
         Args:
             passes: Provides the loss, its precision, and the axes whose hooks run around each stage.
@@ -122,6 +124,8 @@ class PipelineExecutor:
                 run.mailbox.transfer(each) if isinstance(each, Transfer) else run.execute(each)
         for channel in self.channels:
             channel.flush()
+        if run.is_abandoned:
+            return None
         return [float(loss) for loss in run.losses]  # read last, because reading waits for the GPU
 
     @contextmanager
@@ -138,11 +142,11 @@ class PipelineExecutor:
         finally:
             self.staged.on_item = ignore
 
-    def evaluate(self, calls: Iterator[SeededCall], count: int) -> Iterator[Any]:
+    def evaluate(self, calls: Iterator[SeededCall], count: int) -> dict[int, Any]:
         """Run ``count`` calls through the pipeline without gradients, so that the stages work on several at once.
 
-        The worker with the last stage yields the result of each call, in order. The other workers yield nothing. All of
-        them must exhaust the iterator. Each call is taken from ``calls`` only when it is due, which may load its batch.
+        The worker with the last stage returns the results by number, except for those of calls with a ``Surprise``.
+        Each call is taken from ``calls`` only when it is due, which may load its batch.
         """
         program = forward_only(self.program, count)
         remaining = Counter({way: len(actions) for way, actions in channel_order(program).items()})
@@ -156,6 +160,7 @@ class PipelineExecutor:
             receive_ahead(sender)
         mailbox = Mailbox(self)
         taken: list[SeededCall] = []
+        results = {}
         for each in issue_order(program, self.pipeline_rank):
             if isinstance(each, Transfer):
                 # No stage gets far ahead of the next, or it would time out while slow metrics catch up.
@@ -168,19 +173,34 @@ class PipelineExecutor:
             if each.microbatch == len(taken):
                 taken.append(next(calls))
             needs = program.needs(each)
-            inputs = Boundary.from_message(mailbox.take(needs), self.staged.device) if needs else None
-            result = self._evaluate_stage(each.stage, taken[each.microbatch], inputs)
-            if (gives := program.produces(each)) is not None:
-                mailbox.results[gives] = result.to_message()
-            else:
-                yield result
+            received = mailbox.take(needs) if needs else None
+            message = abandoned()
+            gives = program.produces(each)
+            if not is_abandoned(received):
+                with self.noting_surprise(each.microbatch):
+                    result = self._evaluate_stage(each.stage, taken[each.microbatch], received)
+                    if gives is None:
+                        results[each.microbatch] = result
+                    else:
+                        message = result.to_message()
+            if gives is not None:
+                mailbox.results[gives] = message
         for channel in self.channels:
             channel.flush()
+        return results
 
     @torch.no_grad()
-    def _evaluate_stage(self, stage: int, call: SeededCall, inputs: Boundary | None) -> Any:
+    def _evaluate_stage(self, stage: int, call: SeededCall, received: Sequence[Tensor] | None) -> Any:
+        inputs = Boundary.from_message(received, self.staged.device) if received else None
         with self._seeded(lambda item: seed_everything(call.seed + item)):
             return self.staged.run(call.code, self.stages[stage], inputs)
+
+    @contextmanager
+    def noting_surprise(self, number: int) -> Iterator[None]:
+        try:
+            yield
+        except Surprise as surprise:
+            self.needs[number] = surprise.needs
 
     def close(self) -> None:
         error = sys.exc_info()[1]  # forward a communication error, so that peers learn which rank failed
@@ -234,12 +254,24 @@ class PipelineStep:
         self.waves: dict[tuple[int, int], Wave] = {}  # by stage and micro-batch; used only with time chunks
         self.later: dict[tuple[int, int], Callable[[], None]] = {}
         self.mailbox = Mailbox(executor)
+        self.is_abandoned = False  # the remaining actions only pass on the news of a surprise
+
+    @cached_property
+    def weights(self) -> list[nn.Parameter]:
+        """The trainable parameters on this worker, including borrowed ones. Any of its stages may use them."""
+        return [p for p in self.executor.staged.model.parameters() if p.requires_grad and not p.is_meta]
 
     def execute(self, action: Action) -> None:
         needs = self.executor.program.needs(action)
         inputs = self.mailbox.take(needs) if needs is not None else None
-        if action.kind == "F":
-            output = self._forward(action.stage, action.microbatch, inputs)
+        self.is_abandoned |= is_abandoned(inputs)
+        if self.is_abandoned:
+            output = abandoned()
+        elif action.kind == "F":
+            output = abandoned()
+            with self.executor.noting_surprise(action.microbatch):
+                output = self._forward(action.stage, action.microbatch, inputs)
+            self.is_abandoned = is_abandoned(output)
         else:
             has_examples = bool(self.shares[action.microbatch // self.executor.program.chunks])
             with nested(axis.backward(action is self.last_action, has_examples) for axis in self.passes.axes):
@@ -256,11 +288,13 @@ class PipelineStep:
             return []
         ran = self.ran.pop(key)
         if grads is None:
-            grads = [initial_gradient(loss, self.shares[action.microbatch]) for loss in ran.output]
+            # A filler's zeros would make the optimizer step the parameters that no example has used.
+            share = self.shares[action.microbatch]
+            grads = [initial_gradient(loss, share) if share else loss.new_empty(0) for loss in ran.output]
         # PyTorch's split backward pass assumes a chain of blocks.
         if action.kind == "B" or self.executor.staged.flow.has_side_gradients:
             return full_backward(ran.output, grads, ran.inputs)
-        output, self.later[key] = input_gradient(ran.output, grads, ran.inputs, self.executor.weights[action.stage])
+        output, self.later[key] = input_gradient(ran.output, grads, ran.inputs, self.weights)
         return output
 
     def _forward(self, stage: int, piece: int, received: Sequence[Tensor] | None) -> list[Tensor]:
@@ -293,7 +327,7 @@ class PipelineStep:
     def _is_computing(self) -> bool:
         """Return False while the task's code only replays an earlier stage or time chunk."""
         tape = self.executor.staged.tape
-        return tape is not None and tape.item in tape.items and not tape.is_replaying
+        return tape is not None and tape.is_computing
 
     def seed_item(self, item: int) -> None:
         """Seed the random generators before the model part with index ``item`` runs.

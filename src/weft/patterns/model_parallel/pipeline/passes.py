@@ -19,6 +19,7 @@ from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.passes import SplitPasses
 from weft.patterns.model_parallel.pipeline.axis import PipelineAxis
 from weft.patterns.model_parallel.pipeline.executor import SeededCall
+from weft.patterns.model_parallel.pipeline.step_start import StepStart
 
 
 class PipelinePasses(SplitPasses):
@@ -32,41 +33,55 @@ class PipelinePasses(SplitPasses):
 
     def run(self, data: TrainingData, indices: Indices) -> LocalLoss:
         worker = self.worker
-        executor = self.pipeline.executor
 
         # Load all micro-batches first, because the schedule interleaves them.
         loaded = self.load_all(data, data.microbatches(indices))
         batches = [batch for batch, _ in loaded]
         weights = [weight for _, weight in loaded]
 
-        # Run the schedule, and repeat it if micro_tokens has made more micro-batches than it has.
-        size = self.pipeline.facts.microbatches
+        # If a stage lacks something for one of them, start over. The result then does not depend on earlier steps.
         seed = key_int(worker.seed, "step", data.local_batch, worker.step) >> 1
         shares = [worker.scaler.scale * weight / worker.divisor for weight in weights]
-        losses = []
         with nested(axis.training() for axis in self.axes):
-            with worker.timer.phase("pipeline"):
-                for start in range(0, len(batches), size):
-                    losses += executor.step(
-                        self,
-                        batches[start : start + size],
-                        shares=shares[start : start + size],
-                        seed=seed + start * executor.program.chunks * executor.num_items,
-                        is_last=start + size >= len(batches),
-                    )
+            start = StepStart(worker)
+            while (losses := self._run_schedule(batches, shares, seed)) is None:
+                start.restore()
+                self.pipeline.meet_needs()
             self.pipeline.check_frozen()
             for loss, batch in zip(losses, batches, strict=True):
                 if not math.isfinite(loss):
                     self.check_inputs(data, loss, batch)
 
+        self.pipeline.shared.sum_gradients()
+        if self.pipeline.shared.has_loans:
+            start.return_buffers(self.position)
         self.check_overflow()
         total = sum(loss * weight for loss, weight in zip(losses, weights, strict=True))
         return LocalLoss(total, sum(weights))
+
+    def _run_schedule(self, batches: Sequence[Any], shares: Sequence[float], seed: int) -> list[float] | None:
+        """Return the loss of each micro-batch, or None after a surprise."""
+        executor = self.pipeline.executor
+        size = self.pipeline.facts.microbatches
+        losses = []
+        with self.worker.timer.phase("pipeline"), self.pipeline.shared.borrowing():
+            for start in range(0, len(batches), size):  # micro_tokens may make more than the schedule has
+                some = executor.step(
+                    self,
+                    batches[start : start + size],
+                    shares=shares[start : start + size],
+                    seed=seed + start * executor.program.chunks * executor.num_items,
+                    is_last=start + size >= len(batches),
+                )
+                if some is None:
+                    return None
+                losses += some
+        return losses
 
     def _trial_forward(self, batch: Any, seed: int) -> Tensor | None:
         @torch.enable_grad()
         def loss() -> Tensor:
             return self.task_loss(batch)
 
-        results = [full_tensor(result) for result in self.pipeline.executor.evaluate(iter([SeededCall(loss, seed)]), 1)]
-        return results[0] if results else None
+        results = self.pipeline.run_calls(iter([SeededCall(loss, seed)]), 1)
+        return full_tensor(results[0]) if results else None

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from typing import Any
 
+import torch
 from torch import nn
 
+from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.engine.model.blocks import find_blocks
 from weft.engine.preflight.abridgement import Abridgement
 from weft.errors import Incompatible, TaskError
@@ -26,6 +28,7 @@ def learn(
     batch: Any,
     *held_out: Any,
     small_batch: Any = None,
+    other_batches: Iterable[Any] = (),
     workers: int = 2,
     written: Collection[str] = (),
     tensor: TensorFacts | None = None,
@@ -38,15 +41,21 @@ def learn(
         held_out: A batch of each validation set.
         small_batch: Replaces ``batch`` in the dry runs, as long as they pass. The trace keeps ``batch``, which may
             reach more of the model.
+        other_batches: Training batches that may show which blocks depend on the batch.
         written: The names of the buffers that a training step writes to.
         split: Whether to also time and check a backward pass that computes input and weight gradients separately.
         beside: The number of other workers that compute on this host at the same time.
     """
     training = TaskCall(task.loss, batch, is_training=True)
-    evaluations, loss_aside = evaluation_calls(task, model, held_out)
+    evaluations, loss_aside, optional = evaluation_calls(task, model, held_out)
 
     runs = count_runs(task, model, training)
     invalid = {name: f"the block runs {count} times in one call of loss" for name, count in runs.items() if count != 1}
+    for each in other_batches:  # the task need not accept one that the run never produces
+        with suppress(Exception), preserve_host_rng(), torch.random.fork_rng(devices=[]):
+            counts = count_runs(task, model, training._replace(batch=each))
+            optional.update(name for name, count in counts.items() if count != 1)
+    split_modules = [*tensor.styles, *tensor.entered] if tensor else []
     if tensor is not None:
         invalid |= dict.fromkeys(tensor.blocks_with_sharded_output, "tensor parallelism splits its output")
     while True:
@@ -54,10 +63,10 @@ def learn(
         check_enough(task, len(names) + 1, workers, invalid)
         why_not_staged = ""
         try:
-            flow, uses = trace_data_flow(task, model, names, [training, *evaluations], written)
+            flow, uses, skips = trace_data_flow(task, model, names, [training, *evaluations], written, split_modules)
         except OutOfOrder:
             why_not_staged = "it does not run each block once"
-            flow, uses = trace_data_flow(task, model, names, [training], written)
+            flow, uses, skips = trace_data_flow(task, model, names, [training], written, split_modules)
 
         with closing(StagedModel(task, model, names, flow)) as staged:
             staged.track_buffers(written, uses)
@@ -70,10 +79,9 @@ def learn(
                 source = Abridgement.of(model).source
                 invalid |= {name: rejected[source(name)] for name in names if source(name) in rejected} | rejected
                 continue
-            for call in evaluations:
-                why_not_staged = why_not_staged or DryRun(staged, uses, call).why_not()
-            if tensor is not None:
-                check_tensor_parallel_modules(staged, tensor)
+            for call, has_skipped in zip(evaluations, skips[1:], strict=False):
+                why_not_staged = why_not_staged or why_not_in_stages(staged, uses, call, has_skipped)
+            check_tensor_parallel_modules(staged, split_modules)
             items, unsplit = profile(staged, batch, uses, split, beside)
             split_error = ""
             if split and not (unsplit or flow.has_side_gradients or (brief and brief.can_split_backward())):
@@ -85,6 +93,7 @@ def learn(
             uses=uses,
             flow=flow,
             invalid=invalid,
+            optional=[k for k, name in enumerate(names) if name in optional],
             why_not_staged=why_not_staged,
             runs_in_eval_mode=bool(evaluations) and not why_not_staged,
             loss_aside=loss_aside,
@@ -110,16 +119,28 @@ def passing_dry_run(
     return None
 
 
-def evaluation_calls(task: Task, model: nn.Module, held_out: Sequence[Any]) -> tuple[list[TaskCall], bool]:
-    """Return the calls that validation makes, and whether it needs a separate one for the loss."""
+def why_not_in_stages(staged: StagedModel, uses: Mapping[str, Sequence[int]], call: TaskCall, has_skipped: bool) -> str:
+    """Return why ``call`` of validation cannot pass through the stages, or an empty string."""
+    if has_skipped:  # a stage may then borrow any parameter
+        uses = dict.fromkeys(uses, range(staged.num_items))
+    staged.may_skip = has_skipped
+    why = DryRun(staged, uses, call).why_not()
+    staged.may_skip = False
+    return why
+
+
+def evaluation_calls(task: Task, model: nn.Module, held_out: Sequence[Any]) -> tuple[list[TaskCall], bool, set[str]]:
+    """Return the calls that validation makes, whether it needs a separate one for the loss, and the blocks it skips."""
     evaluations = [TaskCall(task.evaluate, each) for each in held_out]
     loss_aside = False
+    skipped: set[str] = set()
     for call in evaluations:
-        with call.on(model) as evaluate:
+        with call.on(model) as evaluate, counting_runs(task, model) as runs:
             loss_aside |= "loss" not in evaluate()
+        skipped.update(name for name, count in runs.items() if not count)
     if loss_aside:
         evaluations += [TaskCall(task.loss, each) for each in held_out]
-    return evaluations, loss_aside
+    return evaluations, loss_aside, skipped
 
 
 def boundaries_across_buffers(
@@ -135,21 +156,30 @@ def boundaries_across_buffers(
 
 def count_runs(task: Task, model: nn.Module, call: TaskCall) -> dict[str, int]:
     """Return how often ``call`` runs each block, in execution order."""
+    with call.on(model) as code, counting_runs(task, model) as runs:
+        code()
+    return runs
+
+
+@contextmanager
+def counting_runs(task: Task, model: nn.Module) -> Iterator[dict[str, int]]:
+    """Yield a dict that counts the calls of each block. Those that have not run are added on exit."""
     blocks = find_blocks(task, model)
     runs = Counter[str]()
-    with call.on(model) as code, ExitStack() as hooks:
+    with ExitStack() as hooks:
         for name, block in blocks.items():
             hooks.enter_context(block.register_forward_hook(lambda *_, name=name: runs.update([name])))
-        code()
-    return {name: runs[name] for name in (*runs, *blocks)}
+        yield runs
+    runs.update(dict.fromkeys(blocks, 0))
 
 
-def check_tensor_parallel_modules(staged: StagedModel, tensor: TensorFacts) -> None:
-    for name in (*tensor.styles, *tensor.entered):
+def check_tensor_parallel_modules(staged: StagedModel, names: Sequence[str]) -> None:
+    for name in names:
         if staged.is_open(name):
             raise Incompatible(
                 f"Module {name!r} cannot use both tensor and pipeline parallelism, because other code reads its "
-                "intermediate tensors, for example through a hook. Use only one of the two."
+                "intermediate tensors, for example through a hook. Leave it out of the task's tensor_plan(model), or "
+                "use --pattern pipeline."
             )
 
 

@@ -5,29 +5,38 @@ that precedes it. The last item is the code after the last block, including the 
 
 Every stage calls the task's ``loss``. It replays the earlier items from a tape, computes its own, and exits ``loss``
 with an exception after its last block.
+
+A batch may take another path than the traced one. If it skips blocks, the current item lasts until a later block is
+called, so a stage may have nothing to compute. If it repeats a block, that call is part of the current item.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack, nullcontext
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
 import torch
 from torch import nn
+from torch.autograd.function import BackwardCFunction
 
+from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.blocks import kind_of
 from weft.engine.model.deferred_init import tensors_of
 from weft.engine.model.precision import without_compilation
 from weft.engine.model.running_buffers import BufferSlot, buffer_slots, discard_writes
-from weft.errors import TaskError
+from weft.errors import TaskError, WeftError
+from weft.machine.out_of_memory import is_out_of_memory
+from weft.patterns.model_parallel.pipeline.surprises import USE_BLOCKS
 from weft.patterns.model_parallel.pipeline.tape import LEARNED, STATE, Boundary, Tape
-from weft.patterns.model_parallel.planning.facts import DataFlow
+from weft.patterns.model_parallel.planning.facts import DataFlow, PipelineFacts
 from weft.task import Task
+from weft.utils.tracebacks import one_line
 
 REST = "the rest"  # the item after the last block
 CALLED = "_call_impl"  # the Module method that runs forward with its hooks, which may communicate
+WRITES_TO_LEAF = "leaf Variable that requires grad"  # in autograd's error
 
 
 class StageEnded(BaseException):
@@ -59,11 +68,21 @@ class StagedModel:
         self.on_item: Callable[[int], None] = ignore
         #: The buffers that a training step writes to, each with the last item that uses it.
         self.running: list[tuple[BufferSlot, int]] = []
+        #: Whether a call may skip blocks, and whether it may repeat them. Otherwise, that raises ``OutOfOrder``.
+        self.may_skip = False
+        self.may_repeat = False
         self._undo = ExitStack()
-        for name, p in model.named_parameters():
-            if name not in self.flow.opened:
+        self._replay = ExitStack()  # closed when the running stage reaches its own items
+        self.follow(self.flow)
+
+    def follow(self, flow: DataFlow) -> None:
+        """Intercept the modules as ``flow`` requires, in place of the previous data flow."""
+        self.close()
+        self.flow = flow
+        for name, p in self.model.named_parameters():
+            if name not in flow.opened:
                 self._set(p, LEARNED, STATE)
-        self._intercept("", model)
+        self._intercept("", self.model)
 
     def close(self) -> None:
         self._undo.close()
@@ -84,27 +103,68 @@ class StagedModel:
         if CALLED in vars(module) or next(module.parameters(), None) is None:
             return
         call = module._call_impl
-        is_open = self.is_open(name)
-        if module in self.blocks:
+        is_untraced = name in self.flow.untraced
+        is_open = self.is_open(name) or is_untraced
+        if not name:
+            self._set(module, CALLED, partial(self._call_model, call))
+        elif module in self.blocks:
             self._set(module, CALLED, partial(self._call_block, self.blocks.index(module), is_open, call))
+        elif is_untraced:
+            self._set(module, CALLED, partial(self._call_untraced, name, call))
         elif not is_open:
             self._set(module, CALLED, partial(self._call_module, name, module, call))
         if is_open or module not in self.blocks:
             for key, child in module.named_children():
                 self._intercept(f"{name}.{key}".lstrip("."), child)
 
-    def _call_module(self, name: str, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        if self.tape is None or self.tape.in_module:
+    def _call_model(self, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call the model. If it skips its last blocks, the code after it still runs in the usual item."""
+        tape = self.tape
+        if tape is None or tape.item > 0:
             return call(*args, **kwargs)
-        return self.tape.call_module(name, module, call, args, kwargs)
+        output = call(*args, **kwargs)
+        tape.item_after_model = tape.item
+        if 0 < tape.item < self.flow.item_after_model:
+            self._skip_to(tape, self.flow.item_after_model, output)
+        return output
+
+    def _call_untraced(self, name: str, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call a module that may have any side effect. Later stages therefore replay each of its operations."""
+        tape = self.tape
+        if tape is None or tape.in_module:
+            return call(*args, **kwargs)
+        tape.module = name
+        try:
+            with without_compilation():
+                return call(*args, **kwargs)
+        except Exception as error:
+            if tape.is_computing:
+                raise
+            raise tape.surprised(describe_failed_replay(error), closed=[name]) from error
+
+    def _call_module(self, name: str, module: nn.Module, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        tape = self.tape
+        if tape is None or tape.in_module:
+            return call(*args, **kwargs)
+        is_sent = tape.is_computing and tape.items.stop < self.num_items
+        output = tape.call_module(name, module, call, args, kwargs)
+        if is_sent and self.may_repeat and not tape.is_complete:
+            what = f"a later stage cannot rebuild the {type(output).__name__} that {name} returns"
+            raise tape.surprised(what, opened=[kind_of(name)])
+        return output
 
     def _call_block(self, k: int, is_open: bool, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         tape = self.tape
         if tape is None:  # activation checkpointing runs the block again
             return call(*args, **kwargs)
-        if k != tape.item:
-            raise self._out_of_order(min(k, tape.item), "repeats" if k < tape.item else "skips")
-        tape.begin_block(tensors_of((args, kwargs)))
+        if k < tape.item and not self.may_repeat:
+            raise self._out_of_order(k, "repeats")
+        if k > tape.item:
+            self._skip_to(tape, k, (args, kwargs))
+        is_repeated = k < tape.item
+        tape.module = self.names[k]
+        if not is_repeated:
+            tape.begin_block(tensors_of((args, kwargs)))
 
         def compute(*args: Any, **kwargs: Any) -> Any:
             return self.compute(k, call, args, kwargs)
@@ -114,11 +174,23 @@ class StagedModel:
                 output = compute(*args, **kwargs)
         else:
             output = self._call_module(self.names[k], self.blocks[k], compute, *args, **kwargs)
-        tape.end_item(output)
-        if tape.item == tape.items.stop:
-            raise StageEnded
-        self.on_item(tape.item)
+        if not is_repeated:
+            tape.end_item(output)
+            self._begin_item(tape)
         return output
+
+    def _skip_to(self, tape: Tape, item: int, values: Any) -> None:
+        if not self.may_skip:
+            raise self._out_of_order(tape.item, "skips")
+        tape.skip_to(item, tensors_of(values))
+        self._begin_item(tape)
+
+    def _begin_item(self, tape: Tape) -> None:
+        if tape.item >= tape.items.stop:
+            raise StageEnded
+        if tape.item in tape.items:
+            self._replay.close()
+        self.on_item(tape.item)
 
     def run(self, code: Callable[[], Any], items: range, received: Boundary | None = None) -> Any:
         """Run ``items`` as one stage, and return its ``Boundary``. The final stage returns the result of ``code``.
@@ -135,28 +207,105 @@ class StagedModel:
         return self.run_with(tape, code)
 
     def run_with(self, tape: Tape, code: Callable[[], Any]) -> Any:
-        self.on_item(0)
-        # A replay may assign meta tensors to the buffers of earlier items.
-        with discard_writes([slot for slot, last in self.running if last < tape.items.start]):
-            for (buffers, key), _ in self.running:
-                setattr(buffers[key], LEARNED, STATE)
-            self.tape = tape
+        with self._replay:
+            # A replay may assign meta tensors to the buffers of earlier items.
+            earlier = [slot for slot, last in self.running if last < tape.items.start]
+            self._mark_buffers()
+            self._replay.enter_context(discard_writes(earlier))
+            self._mark_buffers()
+            if self.may_repeat:  # the dry runs have tried only the traced path
+                self._replay.callback(guard_received_gradients, tape)
+            self._begin_item(tape)
             try:
-                with nullcontext() if tape.in_module else tape:
-                    result = code()
-            except StageEnded:
-                return tape.boundary()
-            finally:
-                self.tape = None
-        if tape.item < len(self.names):
-            raise self._out_of_order(tape.item, "skips")
+                result = self._run_code(tape, code)
+            except Exception as error:
+                self._explain(tape, error)
+                if tape.surprise is None:
+                    raise
+        if tape.surprise is not None:
+            tape.surprise.needs.parameters = self._parameters_around(tape.lacking)
+            raise tape.surprise
         return result
+
+    def _mark_buffers(self) -> None:
+        for (buffers, key), _ in self.running:
+            setattr(buffers[key], LEARNED, STATE)
+
+    def _run_code(self, tape: Tape, code: Callable[[], Any]) -> Any:
+        self.tape = tape
+        try:
+            with nullcontext() if tape.in_module else tape:
+                result = code()
+            if tape.item < len(self.names):
+                self._skip_to(tape, len(self.names), result)
+        except StageEnded:
+            return tape.boundary()
+        finally:
+            self.tape = None
+        if tape.received.calls:
+            tape.require("the result", tensors_of(result))
+        return result
+
+    def _explain(self, tape: Tape, error: Exception) -> None:
+        """Record a surprise if the stages have caused ``error``, and not the task."""
+        if not self.may_repeat or isinstance(error, WeftError) or is_out_of_memory(error):
+            return
+        if tape.item < tape.items.start:  # the same code has worked in an earlier stage
+            tape.surprised(describe_failed_replay(error))
+        elif tape.received.tensors and not self.flow.writes_in_place and WRITES_TO_LEAF in str(error):
+            tape.surprised("a tensor of an earlier stage is modified", writes_in_place=True)
+
+    def _parameters_around(self, tensors: Sequence[torch.Tensor]) -> list[str]:
+        """Name the parameters among ``tensors``, and those that the same path is likely to need next."""
+        ids = set(map(id, tensors))
+        parts = {*self.flow.untraced, *self.names}
+        needed: set[nn.Parameter] = set()
+        for name, p in self.model.named_parameters():
+            if id(p) in ids:
+                owner = name.rpartition(".")[0]
+                outermost = min((part for part in parts if name.startswith(f"{part}.")), key=len, default="")
+                needed.update(self.model.get_submodule(outermost or owner).parameters(recurse=bool(outermost)))
+        return [name for name, p in self.model.named_parameters() if p in needed and p.is_meta]
 
     def _out_of_order(self, k: int, verb: str) -> OutOfOrder:
         return OutOfOrder(
-            f"{type(self.task).__name__} {verb} block {self.names[k]!r}. A pipeline needs each block to run once per "
-            "call, in a fixed order. Leave it out of the task's blocks(model), or use --pattern sharded."
+            f"{type(self.task).__name__} {verb} block {self.names[k]!r} in some calls. Here, each block must run once "
+            "per call, in a fixed order. Leave it out of the task's blocks(model)."
         )
+
+
+def describe_failed_replay(error: Exception) -> str:
+    return f"a later stage cannot pass through the code ({type(error).__name__}: {one_line(error)})"
+
+
+def guard_received_gradients(tape: Tape) -> None:
+    """Fail in the backward pass of a replayed custom autograd function, which has none of its saved tensors."""
+
+    def fail(grads: Any) -> None:
+        if any(grad is not None for grad in grads):
+            raise TaskError(
+                "The task's code took an unexpected path, where a later stage needs the result of a custom autograd "
+                f"function or a reentrant checkpoint (at or before module {module!r}). {USE_BLOCKS}, or apply clone() "
+                "to that result."
+            )
+
+    module = tape.module
+    with torch._C.DisableTorchFunction():
+        for tensor in tape.received.tensors.values():
+            node: Any = tensor.grad_fn
+            if isinstance(node, BackwardCFunction):
+                node.register_prehook(fail)
+
+
+@contextmanager
+def seeded_as_stages(task: Task, model: nn.Module, facts: PipelineFacts, seed: int) -> Iterator[None]:
+    """Reseed the generators during one call of the unsplit ``model``, wherever the stages of a pipeline would."""
+    with closing(StagedModel(task, model, [item.name for item in facts.items[:-1]], facts.flow)) as staged:
+        staged.may_skip = staged.may_repeat = True
+        staged.on_item = lambda item: seed_everything(seed + item)
+        staged.tape = Tape({}, range(staged.num_items), staged.device, Boundary([], {}))
+        staged.tape.in_module = True
+        yield
 
 
 def call_directly(k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:

@@ -4,7 +4,8 @@ A tensor is *learned* if it depends on a parameter. A stage records each call th
 shapes and the Python values that it returned. Later stages replay those calls. Each returns a received tensor if it is
 still needed (*live*), and a meta tensor otherwise. All other operations run in every stage.
 
-A module is one call on the tape, unless it is *open*: it has side effects, or its intermediate tensors escape.
+A module is one call on the tape, unless it is *open*: it has side effects, its intermediate tensors escape, or the
+preflight has not seen it run. A stage that lacks a tensor raises ``Surprise``.
 """
 
 from __future__ import annotations
@@ -25,9 +26,10 @@ from torch.overrides import TorchFunctionMode
 
 from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.model.activation_memory import local_tensor
+from weft.engine.model.blocks import kind_of
 from weft.engine.model.deferred_init import tensors_of
-from weft.errors import TaskError
 from weft.patterns.model_parallel.dtensors import full_tensor
+from weft.patterns.model_parallel.pipeline.surprises import Needs, Surprise
 from weft.patterns.model_parallel.torch_functions import value_inputs, with_stand_in
 
 LEARNED = "_weft_learned"  # tensor attribute: the tape's number, and the tensor's number on that tape
@@ -91,7 +93,14 @@ class Tape(TorchFunctionMode):
         self.item = 0
         self.in_module = False
         self.is_complete = True  # whether the tape describes all of the latest result
+        self.has_skipped = False
+        self.item_after_model = 0
+        self.module = ""  # the latest module that was called
+        self.surprise: Surprise | None = None  # the first one, which the task's code may have caught
+        self.lacking: list[Tensor] = []  # the tensors that caused it
         self._number = next(self._numbers)
+        self._first_keys: dict[int, tuple[int, str]] = {}  # by number: the item that made a tensor, and a key from it
+        self._stale: set[int] = set()  # the tensors that an earlier stage has written to, and has not sent
         self._tensor_numbers = itertools.count()
         self._counts = Counter[str]()  # the calls of this item, by name
 
@@ -99,8 +108,9 @@ class Tape(TorchFunctionMode):
         inputs = value_inputs(func, args, kwargs)
         run = partial(func, *with_stand_in(func, args, self.device), **(kwargs or {}))
         name = getattr(func, "__name__", "")
-        if self.item in self.items and not self.is_replaying and any(t.is_meta for t in inputs):
-            raise self._diverged(f"{name} needs a tensor that this stage does not have")
+        is_computing = self.is_computing
+        if is_computing:
+            self.require(name, inputs)
         if self.in_module:
             return run()
         # A replayed call samples no random numbers, so the generator is out of sync until the next item.
@@ -108,7 +118,7 @@ class Tape(TorchFunctionMode):
             return run()
         result = self._call(name, run, inputs)
         if inputs and IN_PLACE.search(name):
-            self._note_write(name, inputs[0])
+            self._note_write(name, inputs[0], is_computing)
             if name in ("squeeze_", "unsqueeze_", "transpose_", "t_") and inputs[0].is_meta:
                 torch.no_grad()(run)()  # later code may read the new shape
         return result
@@ -117,9 +127,27 @@ class Tape(TorchFunctionMode):
     def is_replaying(self) -> bool:
         return len(self.calls) < len(self.received.calls)
 
+    @property
+    def is_computing(self) -> bool:
+        return self.item in self.items and not self.is_replaying
+
+    def require(self, user: str, tensors: list[Tensor]) -> None:
+        """Raise Surprise unless this stage has the values of ``tensors``."""
+        if lacking := list(filter(self._lacks, tensors)):
+            self.lacking = self.lacking or lacking
+            keys = [self._first_keys[getattr(t, LEARNED)[1]][1] for t in lacking if self._owns(t)]
+            raise self.surprised(f"{user} needs a tensor that this stage does not have", tensors=keys)
+
+    def surprised(self, what: str, **needs: Any) -> Surprise:
+        """Record and return the error for ``what`` has happened. ``needs`` are the fields of ``Needs``."""
+        where = f" (at or after module {self.module!r})" if self.module else ""
+        self.surprise = self.surprise or Surprise(Needs(why=what + where, item=self.item, **needs))
+        return self.surprise
+
     def call_module(self, name: str, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Record or replay the call of a module that is not open."""
         inputs = tensors_of((args, kwargs))
+        self.module = name
 
         def run() -> Any:
             is_free = torch.overrides._get_current_function_mode() is self and not self._watches(module, inputs)
@@ -129,7 +157,8 @@ class Tape(TorchFunctionMode):
                     return call(*args, **kwargs)
             except RuntimeError as error:
                 if self.received.calls and META_DEVICE.search(str(error)):  # it came inside an object, unwatched
-                    raise self._diverged(f"{name} needs a tensor that this stage does not have") from error
+                    what = f"{name} needs a tensor that this stage does not have"
+                    raise self.surprised(what, opened=[kind_of(name)]) from error
                 raise
             finally:
                 self.in_module = False
@@ -149,19 +178,26 @@ class Tape(TorchFunctionMode):
         self.item += 1
         self._counts.clear()
 
+    def skip_to(self, item: int, tensors: list[Tensor]) -> None:
+        """Continue with a later ``item``, which receives ``tensors``, because the blocks before it do not run."""
+        self._offer(f"{BLOCK}skipped", tensors, item)
+        self.item = item
+        self.has_skipped = True
+        self._counts.clear()
+
     def boundary(self) -> Boundary:
         return Boundary(self.calls, {number: full_tensor(t) for number, t in self.outgoing.items()})
 
     def _watches(self, module: nn.Module, inputs: list[Tensor]) -> bool:
         """Return whether to intercept the module's operations. Some kernels silently accept meta tensors."""
         with DisableTorchFunction():
-            return any(t.is_meta for t in (*inputs, *module.parameters()))
+            return any(map(self._lacks, (*inputs, *module.parameters())))
 
     def _call(self, name: str, run: Callable[[], Any], inputs: list[Tensor]) -> Any:
         if self.is_replaying or self.item < self.items.start:
             call = self.received.calls[len(self.calls)] if self.is_replaying else []
             if call[:2] != [self.item, name]:
-                raise self._diverged(f"an earlier stage did not call {name} at this point")
+                raise self.surprised(f"an earlier stage did not call {name} at this point")
             with DisableTorchFunction():
                 result = self._decode(call[2], list(inputs))
         else:
@@ -173,7 +209,7 @@ class Tape(TorchFunctionMode):
         self._offer(name, tensors_of(result))
         return result
 
-    def _note_write(self, name: str, target: Tensor) -> None:
+    def _note_write(self, name: str, target: Tensor, is_computed: bool) -> None:
         """Make a tensor learned once learned values are written to it, as in ``total += loss``."""
         if self._owns(target):
             return
@@ -182,6 +218,8 @@ class Tape(TorchFunctionMode):
                 number = next(self._tensor_numbers)
                 if number in self.received.tensors:
                     tensor.copy_(self.received.tensors[number])
+                elif not is_computed:
+                    self._stale.add(number)
                 self._offer(name, [self._adopt(tensor, number)])
 
     def _offer(self, name: str, tensors: list[Tensor], last_item: int = 0) -> None:
@@ -193,10 +231,15 @@ class Tape(TorchFunctionMode):
 
     def _keep(self, key: str, tensor: Tensor, last_item: int) -> None:
         _, number = getattr(tensor, LEARNED)
+        if self._first_keys.get(number, (self.item,))[0] == self.item:  # the latest key depends least on the path
+            self._first_keys[number] = (self.item, key)
         if key in self.live:
             self.side_tensors[number] = tensor
-        if self.live.get(key, last_item) >= self.items.stop:
+        if max(self.live.get(key, 0), last_item) >= self.items.stop:
             self.outgoing[number] = tensor
+
+    def _lacks(self, tensor: Tensor) -> bool:
+        return tensor.is_meta or (self._owns(tensor) and getattr(tensor, LEARNED)[1] in self._stale)
 
     def _owns(self, tensor: Tensor) -> bool:
         return getattr(tensor, LEARNED, STATE)[0] == self._number
@@ -235,9 +278,3 @@ class Tape(TorchFunctionMode):
             tensor = torch.empty(rest[1:], dtype=getattr(torch, kind), device="meta", requires_grad=rest[0])
         seen.append(self._adopt(tensor, number))
         return tensor
-
-    def _diverged(self, what: str) -> TaskError:
-        return TaskError(
-            f"The task's code took an unexpected path, where {what}. A pipeline needs the same data flow between the "
-            "blocks in every call. Make it independent of the batch and of earlier calls, or use --pattern sharded."
-        )

@@ -141,6 +141,8 @@ class DataFlow(msgspec.Struct, kw_only=True):
     opened: set[str] = set()  # the open modules, with "*" for indices, and parameters that all stages write to
     has_side_gradients: bool = False  # one of the live tensors needs a gradient
     writes_in_place: bool = False  # an item modifies a tensor of an earlier one
+    untraced: set[str] = set()  # the modules whose parameters the traced training batch has not used
+    item_after_model: int = 0  # the item in which the call of the model has returned
 
 
 class PipelineFacts(FamilyFacts, frozen=True, kw_only=True):
@@ -150,6 +152,7 @@ class PipelineFacts(FamilyFacts, frozen=True, kw_only=True):
     uses: dict[str, list[int]]  # the items that use each parameter and buffer
     flow: DataFlow = msgspec.field(default_factory=DataFlow)
     invalid: dict[str, str] = {}  # the blocks after which no stage can end, with the reason
+    optional: list[int] = []  # the items whose block does not run exactly once for some other batch
     why_not_staged: str = ""  # why validation cannot pass through the stages; empty if it can
     runs_in_eval_mode: bool = False  # a validation batch has passed through the stages
     loss_aside: bool = False  # Task.evaluate returns no loss, so the loss needs a separate pass

@@ -9,6 +9,8 @@ import functools
 import itertools
 import math
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from weft.codecs.selection import format_size
@@ -26,7 +28,7 @@ from weft.patterns.model_parallel.planning.schedule.choose import (
     rank_schedules,
     why,
 )
-from weft.patterns.model_parallel.planning.schedule.costs import Cost, by_chunk, by_stage
+from weft.patterns.model_parallel.planning.schedule.costs import Cost, by_chunk, by_stage, total
 from weft.patterns.model_parallel.planning.schedule.lower_bound import sequential_s
 from weft.patterns.model_parallel.planning.schedule.schedules import Program, find, names, program
 from weft.patterns.model_parallel.planning.schedule.simulate import Simulation, peak_activations, simulate
@@ -349,6 +351,7 @@ class ScheduleInputs:
             self.pipeline.microbatches,
             tuple(map(tuple, self.pipeline.shares)),
             self.pipeline.unsplit,
+            tuple(self.pipeline.optional),
             tuple(self.state),
             (self.time_share, self.activation_share),
             self.speed,
@@ -360,6 +363,19 @@ class ScheduleInputs:
     def costs(self) -> list[Cost]:
         states = zip(self.pipeline.items, self.state, strict=True)
         return [cost_of(item, state, self.time_share, self.activation_share) for item, state in states]
+
+    def undivided(self, workers: int) -> list[range]:
+        """Group the items so that no group ends in a branch that depends on the batch, such as a vision tower.
+
+        A stage that ends there would often be idle. A branch that exceeds a worker's share of the memory is divided.
+        """
+        optional = set(self.pipeline.optional)
+        ends = [k + 1 for k in range(len(self.state)) if k not in optional]
+        groups = []
+        for group in itertools.starmap(range, itertools.pairwise([0, *ends])):
+            fits = sum(self.state[k] for k in group[:-1]) <= sum(self.state) / workers
+            groups += [group] if fits else [range(k, k + 1) for k in group]
+        return groups
 
     def costs_of(self, stages: Sequence[range]) -> list[list[Cost]]:
         """Return the cost of each stage in ``stages``, indexed as ``[chunk][stage]``."""
@@ -398,11 +414,11 @@ def _rank(inputs: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[
                 f"for this model ({inputs.pipeline.unsplit}). Use -o schedule={AUTO}, or one of {', '.join(usable)}."
             )
         among = among or usable
-    return rank_schedules(
-        inputs.costs,
-        workers,
-        inputs.pipeline.microbatches,
-        inputs.links(workers),
+    rank = functools.partial(
+        rank_schedules,
+        ranks=workers,
+        microbatches=inputs.pipeline.microbatches,
+        link=inputs.links(workers),
         schedules=among,
         stages_per_rank=(asked.per_worker,) if asked.per_worker else (1, 2),
         memory_bytes=inputs.memory_bytes,
@@ -410,3 +426,16 @@ def _rank(inputs: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[
         cores=inputs.cores_of(workers),
         shares=inputs.pipeline.shares,
     )
+    costs = inputs.costs
+    if inputs.pipeline.optional and not inputs.pipeline.chunks:
+        groups = inputs.undivided(workers)
+        with suppress(ConfigError):  # too few groups
+            ranked = rank([total(costs[k] for k in group) for group in groups])
+            if ranked[0].fits:
+                return [replace(one, partition=items_of(one.partition, groups)) for one in ranked]
+    return rank(costs)
+
+
+def items_of(partition: Sequence[range], groups: Sequence[range]) -> tuple[range, ...]:
+    """Convert a partition of ``groups`` to one of their items."""
+    return tuple(range(groups[stage.start].start, groups[stage.stop - 1].stop) for stage in partition)

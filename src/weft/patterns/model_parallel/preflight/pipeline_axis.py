@@ -3,15 +3,20 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from msgspec.structs import replace
+from torch import nn
 
 from weft.engine.facts import Facts
 from weft.engine.model.block_forward import BlockForward
 from weft.engine.model.blocks import kind_of
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.few_examples import activation_bytes, probe_briefly
+from weft.engine.preflight.trial_batches import TrialBatches
 from weft.patterns.model_parallel.pipeline.activation_rows import activation_rows, is_division_neutral
 from weft.patterns.model_parallel.pipeline.preflight import learn as learn_stages
 from weft.patterns.model_parallel.pipeline.stage_runner import min_microbatch_size
@@ -23,6 +28,8 @@ from weft.user_code.patching import wrapped
 from weft.utils.arithmetic import ceil_div
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import summarize_names
+
+MAX_PROBES = 4  # the batches of a task's sampler that are searched for optional blocks
 
 
 def learn(trial: SplitTrial, facts: Facts) -> Facts:
@@ -42,6 +49,7 @@ def learn(trial: SplitTrial, facts: Facts) -> Facts:
         tried.batches.of_size(examples),
         *tried.evaluation.batches,
         small_batch=tried.batches.of_size(trial.few) if trial.few < examples else None,
+        other_batches=other_batches(tried.batches, min(trial.few, examples)),
         workers=trial.layout.pipeline,
         written=[buffer.name for buffer in facts.model.running],
         tensor=TensorFacts.find(facts),
@@ -60,9 +68,31 @@ def learn(trial: SplitTrial, facts: Facts) -> Facts:
             "that leave these blocks through hooks or attributes. To compile them, use --pattern sharded."
         )
         facts = facts.with_warnings(with_page(text, "memory"))
+    facts = with_untraced_statistics(facts, tried.model, pipeline.flow.untraced)
     if pipeline.needs_microbatch:
         facts = facts.with_findings(few_examples=0)
     return facts.with_family(learn_chunks(tried.task, tried.model, tried.batches.of_size(examples), pipeline, chunks))
+
+
+def with_untraced_statistics(facts: Facts, model: nn.Module, untraced: Collection[str]) -> Facts:
+    """Declare that training changes the BatchNorm statistics of a part that only other batches run."""
+    names = {
+        name
+        for prefix, module in model.named_modules()
+        if prefix in untraced and isinstance(module, nn.modules.batchnorm._BatchNorm) and module.training
+        for name, _ in module.named_buffers(prefix)
+    }
+    return facts.with_model(buffers=[replace(b, running=b.running or b.name in names) for b in facts.model.buffers])
+
+
+def other_batches(batches: TrialBatches, examples: int) -> Iterator[Any]:
+    """Yield some batches from different parts of the training set, which may take other paths through the model."""
+    sampled = batches.data.sampled
+    with suppress(Exception):  # the run reports a bad example when it gets there
+        if sampled:
+            yield from (batches.train(each[:examples]) for each in sampled[:: ceil_div(len(sampled), MAX_PROBES)])
+        else:
+            yield from (batches.of_size(examples, from_end) for from_end in (False, True))
 
 
 def is_by_size(trial: SplitTrial) -> bool:

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 from torch.utils._python_dispatch import _disable_current_modes
 
 from weft.engine.context import Context
-from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.blocks import find_blocks
+from weft.patterns.model_parallel.pipeline.stage_runner import seeded_as_stages
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 
 
@@ -50,12 +50,8 @@ def block_by_block(
             stack.enter_context(block.register_forward_pre_hook(enter, prepend=True))
             stack.enter_context(block.register_forward_hook(leave))
 
-        # A pipeline seeds the generators after each block that can end a stage.
-        pipeline = PipelineFacts.find(ctx.facts)
-        items = pipeline.items[:-1] if pipeline else []
-        for next_seed, item in enumerate(items, seed + 1):
-            block = model.get_submodule(item.name)
-            stack.enter_context(block.register_forward_hook(lambda *_, seed=next_seed: seed_everything(seed)))
+        if pipeline := PipelineFacts.find(ctx.facts):
+            stack.enter_context(seeded_as_stages(ctx.task, model, pipeline, seed))
         yield
 
 

@@ -114,7 +114,7 @@ def skippable_lists(model: nn.Module, blocks: Mapping[str, nn.Module], loss: Cal
 
 
 def check_fixed_blocks(who: str, model: nn.Module, blocks: Mapping[str, nn.Module], loss: Callable[[], Tensor]) -> None:
-    """Raise Incompatible if random numbers decide which blocks run, which a pipeline cannot follow.
+    """Raise Incompatible if random numbers decide which blocks run, so that no trace shows all of them.
 
     Args:
         who: The task's name, for the error message.
@@ -131,7 +131,7 @@ def check_fixed_blocks(who: str, model: nn.Module, blocks: Mapping[str, nn.Modul
         if causes:
             raise Incompatible(
                 f"{who}'s model skips blocks of {name or 'model'!r} at random ({', '.join(causes)}), but a pipeline "
-                "needs each block to run once per call. Set the rate to 0, or use --pattern sharded or allreduce."
+                "must trace all of them to place its stages. Set the rate to 0, or use --pattern sharded or allreduce."
             )
 
 
