@@ -334,6 +334,21 @@ def test_a_write_to_a_parameter_reaches_all_stages_or_is_rejected(clamp):
         learn(Wired(late), Net(late), batch, batch)
 
 
+def test_code_that_runs_once_after_validation_is_rejected_with_a_remedy():
+    def rescales_for_inference(net, x):  # as RWKV does
+        if getattr(net, "is_rescaled", False) == net.training:
+            with torch.no_grad():
+                net.blocks[0].linear.weight.mul_(2 if net.training else 0.5)
+            net.is_rescaled = not net.training
+        return net.blocks(x)
+
+    task = Wired(rescales_for_inference)
+    batch = task.data()[0][:5]
+    with pytest.raises(TaskError, match=r"called again with the same batch.*None as the validation set"):
+        learn(task, task.model(), batch, batch)
+    assert not learn(task, task.model(), batch).invalid
+
+
 def test_only_live_tensors_are_sent():
     task = Wired(skips)
     batch = task.data()[0][:5]

@@ -16,6 +16,7 @@ from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.step.step_timer import synchronized_time
+from weft.errors import TaskError
 from weft.machine.child_processes import background_load
 from weft.machine.resource_usage import retain_freed_memory
 from weft.patterns.model_parallel.pipeline.backward import (
@@ -24,6 +25,7 @@ from weft.patterns.model_parallel.pipeline.backward import (
     needing_gradients,
 )
 from weft.patterns.model_parallel.pipeline.stage_runner import REST, StagedModel
+from weft.patterns.model_parallel.pipeline.surprises import Surprise
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.planning.facts import ItemFact
 
@@ -185,8 +187,16 @@ class TimedPass:
         loss = partial(trial_pass, staged.task, staged.model, batch, undo=False)
         received = None
         for k in range(staged.num_items):
-            with saved if count else nullcontext():
-                result = staged.run(loss, range(k, k + 1), received)
+            try:
+                with saved if count else nullcontext():
+                    result = staged.run(loss, range(k, k + 1), received)
+            except Surprise as surprise:  # the same batch has passed the dry run, but validation has run since
+                raise TaskError(
+                    f"{type(staged.task).__name__}.loss takes another path when it is called again with the same "
+                    f"batch, where {surprise.needs.why}. Each pipeline stage calls it, so it must not depend on "
+                    "earlier calls, as it does if the model rescales its weights in the first call after validation. "
+                    "Turn that code off, or return None as the validation set."
+                ) from None
             self.forward_s[k] = synchronized_time() - begun[k]
             self.saved[k] = saved.total - sum(self.saved)
             self.inputs.append(needing_gradients(received))
