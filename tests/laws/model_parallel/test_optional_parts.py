@@ -7,18 +7,23 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 import torch
+from msgspec.structs import replace
 from tests.support.preflight import facts_of
 from tests.support.reference import distance, train_reference
 from tests.support.tiers import allow_warnings
 from torch import nn
 
 import weft
-from weft.errors import WeftError
+from weft.config import PipelineChoice
+from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.planning.schedule_choice import PipelineOptions, PipelinePlanner
 from weft.testing import kill
 
-pytestmark = [pytest.mark.usefixtures("split_finely"), allow_warnings("Splitting saves almost no memory")]
+pytestmark = [
+    pytest.mark.usefixtures("split_finely"),
+    allow_warnings("Splitting saves almost no memory|.*changes model.tower.penalty"),
+]
 
 WIDTH, BATCH, STEPS = 6, 8, 6
 #: The images of each example, in a group per step. The preflight traces the first two examples.
@@ -59,9 +64,8 @@ class Net(nn.Module):
         self.head = nn.Linear(WIDTH, 1)
 
     def forward(self, x, images, rows):
-        y = self.path(self, x, images, rows)
-        penalty, self.tower.penalty = self.tower.penalty, 0.0
-        return y, penalty
+        self.tower.penalty = 0.0
+        return self.path(self, x, images, rows), self.tower.penalty
 
     def body(self, x, start=0, stop=4):
         for layer in self.layers[start:stop]:
@@ -167,6 +171,13 @@ class HeadInLoss(Multimodal):
             total = total + (model.tower(hidden[rows]).features - images).square().sum()
         return total / len(x)
 
+    def evaluate(self, model, batch):
+        loss = self.loss(model, batch)
+        return {"loss": (loss * len(batch[0]), len(batch[0])), "each": weft.PerExample(loss.expand(len(batch[0])))}
+
+    def summarise(self, totals):
+        return {"worst": totals["each"].max()}
+
 
 def train(path, task, pattern, workers, **settings):
     settings = {"batch": BATCH, "steps": STEPS, "dtype": "float64", "restarts": 0} | settings
@@ -250,8 +261,14 @@ class WithDropout(Multimodal):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(("path", "images"), [(middle, LATE), (per_image, EARLY)], ids=["late", "early"])
-def test_a_restart_changes_no_bit_although_it_forgets_what_the_stages_have_needed(tmp_path, path, images):
+@pytest.mark.parametrize(
+    ("path", "images", "items"), [(middle, LATE, [1, 1, 2, 1]), (per_image, EARLY, [2, 1, 2, 2])], ids=["late", "early"]
+)
+def test_a_restart_changes_no_bit_although_it_forgets_what_the_stages_have_needed(
+    tmp_path, monkeypatch, path, images, items
+):
+    choice = PipelineChoice(schedule="zbv", stages_per_worker=2, items=items, why="the same in both runs")
+    monkeypatch.setattr(PipelinePlanner, "best", lambda _: choice)
     task = WithDropout(path, images)
     pattern = stages("zbv")
     train(tmp_path / "twin", task, pattern, 2, check_equivalence=True)
@@ -324,15 +341,21 @@ def through_numpy(net, x, images, rows):
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("path", [through_function, through_numpy])
 def test_a_path_that_no_stage_can_follow_names_the_module_and_the_remedy(tmp_path, path):
-    with pytest.raises(WeftError, match=r"unexpected path.* module '\w+.*blocks\(model\)") as caught:
+    with pytest.raises(MemberFailed, match=r"unexpected path.* module '\w+.*blocks\(model\)") as caught:
         train(tmp_path, Multimodal(path), stages("1f1b"), 2)
-    assert "Traceback" not in str(caught.value)
+    assert not caught.value.traceback
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("workers", [2, 3])
-def test_no_stage_ends_in_a_tower_that_some_batches_skip(workers):
-    task = Multimodal(first, "11111111 00000000")
-    facts = facts_of(task, stages("1f1b"), workers=workers, batch=BATCH)
-    assert [facts.pipeline.items[k].name for k in facts.pipeline.optional] == ["tower.layers.0", "tower.layers.1"]
-    assert PipelinePlanner(facts, PipelineOptions("1f1b"), workers).best().items[0] > 2
+def test_no_stage_ends_in_a_tower_that_some_batches_skip():
+    facts = facts_of(Multimodal(first, "11111111 00000000"), stages("1f1b"), batch=BATCH)
+    pipeline = facts.pipeline
+    assert [pipeline.items[k].name for k in pipeline.optional] == ["tower.layers.0.0", "tower.layers.1.0"]
+
+    def first_stage(optional):
+        items = [replace(item, forward_s=100.0 if k < 2 else 1.0) for k, item in enumerate(pipeline.items)]
+        slow_tower = facts.with_family(replace(pipeline, items=items, optional=optional))
+        return PipelinePlanner(slow_tower, PipelineOptions("1f1b"), 2).best().items[0]
+
+    assert first_stage([]) == 1
+    assert first_stage(pipeline.optional) == 3

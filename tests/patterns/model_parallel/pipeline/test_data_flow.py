@@ -188,6 +188,10 @@ def reshaped_in_place(net, x):
     return net.blocks(x.view(rows, columns))
 
 
+def mapped_mask(net, x):
+    return net.blocks(x) * torch.vmap(lambda column: column > 1)(torch.arange(6))
+
+
 def cached(net, x):
     if not hasattr(net, "scale"):
         net.scale = x.new(6).fill_(2)
@@ -198,6 +202,7 @@ def cached(net, x):
 INVALID = {
     **dict.fromkeys([skips, side_input, attributes, hooks, stack, structures, in_place, values, detached], ()),
     **dict.fromkeys([optional_mask, independent_output, stop_gradient, memory_format, reshaped_in_place, cached], ()),
+    mapped_mask: (),
     checkpoints: (),
     custom_function: (),
     segment: ("blocks.0",),

@@ -141,3 +141,21 @@ def test_an_error_in_the_input_gradient_keeps_its_type():
     hidden.register_hook(run_out_of_memory)
     with pytest.raises(torch.OutOfMemoryError):
         input_gradient([hidden.tanh()], [torch.ones(3, 2)], [x], list(layer.parameters()))
+
+
+@pytest.mark.parametrize("is_shared_last", [False, True])
+def test_a_module_that_is_called_several_times_gets_its_gradient_once(is_shared_last):
+    first, second, between, shared = (nn.Linear(3, 3).double() for _ in range(4))
+    modules = [first, second, between, shared] if is_shared_last else [shared, first, second, between]
+    weights = [p for module in modules for p in module.parameters()]
+    images = torch.randn(2, 3, dtype=torch.float64)
+    x = torch.randn(3, dtype=torch.float64, requires_grad=True)
+
+    def loss():
+        hidden = between(x * first(shared(images[0]))).tanh()
+        return (hidden * second(shared(images[1]))).sum()
+
+    expected = torch.autograd.grad(loss(), [x, *weights])
+    back, later = input_gradient([loss()], [torch.ones((), dtype=torch.float64)], [x], weights)
+    later()
+    torch.testing.assert_close([*back, *(p.grad for p in weights)], list(expected))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import itertools
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
@@ -12,6 +13,7 @@ import torch
 from msgspec import convert
 from torch import nn
 
+from weft.codecs.selection import format_size
 from weft.comm.link import all_gather_object
 from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.evaluation.metrics import MetricSums, validate_sums
@@ -24,14 +26,16 @@ from weft.patterns.model_parallel.pipeline.borrowed_parameters import BorrowedPa
 from weft.patterns.model_parallel.pipeline.executor import PipelineExecutor, SeededCall
 from weft.patterns.model_parallel.pipeline.shared_parameters import SharedParameters
 from weft.patterns.model_parallel.pipeline.stage_dry_run import meta_parameters
-from weft.patterns.model_parallel.pipeline.surprises import Needs, Surprise
+from weft.patterns.model_parallel.pipeline.surprises import Needs
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule.schedules import find
 from weft.patterns.model_parallel.planning.schedule_choice import AUTO, CHANNEL
+from weft.utils.manual_pages import with_page
 from weft.verification import Check
 
 #: The validation batches that are in a pipeline at once, per worker. More would shrink the bubble, but need memory.
 BATCHES_PER_WORKER = 4
+LARGE_LOAN_BYTES = 16 << 20  # a smaller one is not worth a warning
 
 
 class PipelineAxis(Axis):
@@ -86,7 +90,7 @@ class PipelineAxis(Axis):
     def meet_needs(self) -> list[int]:
         """Give the stages what they have lacked, and return the numbers of the calls that must be repeated.
 
-        All workers of the pipeline call this together. It raises the surprise if nothing would change.
+        All workers of the pipeline call this together. It raises TaskError if nothing would help.
         """
         staged = self.executor.staged
         by_rank = all_gather_object(self.link, list(self.executor.needs.items()))
@@ -95,13 +99,26 @@ class PipelineAxis(Axis):
         flow = staged.flow
         for _, _, needs in reports:
             if not needs.parameters and needs.added_to(staged.flow) == staged.flow:
-                raise Surprise(needs)
+                raise TaskError(needs.describe())
             flow = needs.added_to(flow)
         for rank, _, needs in reports:
             self.shared.lend(needs.parameters, rank)
+            self._warn_of_loan(needs, rank)
+        if reports:
+            gc.collect()  # the traceback of a surprise keeps the discarded activations alive
         if flow != staged.flow:
             staged.follow(flow)
         return sorted(number for _, number, _ in reports)
+
+    def _warn_of_loan(self, needs: Needs, rank: int) -> None:
+        nbytes = sum(self.model.get_parameter(name).nbytes for name in needs.parameters)
+        if nbytes >= LARGE_LOAN_BYTES and rank == self.position.pipeline_rank:
+            text = (
+                f"A batch needs {needs.module!r} on pipeline worker {rank}, which now borrows {format_size(nbytes)} of "
+                "parameters in every step. The result is not affected. To avoid that traffic, begin the training set "
+                "with an example that uses the module, and leave it out of the task's blocks(model)."
+            )
+            self.ctx.emit("warning", text=with_page(text, "pipeline"), once=True)
 
     def run_calls(self, calls: Iterator[SeededCall], count: int) -> list[Any]:
         """Run ``count`` calls through the stages without gradients. Only the last stage returns their results."""

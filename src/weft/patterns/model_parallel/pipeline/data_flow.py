@@ -235,8 +235,11 @@ class DataFlowTracer(Tape):
 
 
 def storage_of(tensor: Tensor) -> StorageWeakRef | None:
-    """Return the storage that ``tensor`` shares with its views, or None if it is not strided."""
-    return StorageWeakRef(tensor.untyped_storage()) if tensor.layout == torch.strided else None
+    """Return the storage that ``tensor`` shares with its views, or None if it has none."""
+    try:
+        return StorageWeakRef(tensor.untyped_storage()) if tensor.layout == torch.strided else None
+    except NotImplementedError:  # inside vmap, with which transformers builds some attention masks
+        return None
 
 
 def trace_data_flow(

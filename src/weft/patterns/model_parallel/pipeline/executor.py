@@ -80,7 +80,7 @@ class PipelineExecutor:
         self.staged = StagedModel(ctx.task, model, [item.name for item in facts.items[:-1]], facts.flow)
         self.staged.device = ctx.device  # this worker's stages may have no parameters
         self.staged.track_buffers({b.name for b in ctx.facts.model.running}, facts.uses)
-        self.staged.may_skip = self.staged.may_repeat = not facts.chunks
+        self.staged.may_skip = self.staged.may_repeat = True
         #: What this worker's stages have lacked, by the number of the micro-batch or call.
         self.needs: dict[int, Needs] = {}
         orders = channel_order(self.program)

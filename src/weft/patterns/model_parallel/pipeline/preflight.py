@@ -58,9 +58,10 @@ def learn(
     split_modules = [*tensor.styles, *tensor.entered] if tensor else []
     if tensor is not None:
         invalid |= dict.fromkeys(tensor.blocks_with_sharded_output, "tensor parallelism splits its output")
+    is_repeated = any(runs.values()) and 1 not in runs.values()
     while True:
         names = [name for name in runs if name not in invalid]
-        check_enough(task, len(names) + 1, workers, invalid)
+        check_enough(task, len(names) + 1, workers, invalid, is_repeated)
         why_not_staged = ""
         try:
             flow, uses, skips = trace_data_flow(task, model, names, [training, *evaluations], written, split_modules)
@@ -183,19 +184,21 @@ def check_tensor_parallel_modules(staged: StagedModel, names: Sequence[str]) -> 
             )
 
 
-def check_enough(task: Task, num_items: int, workers: int, invalid: dict[str, str]) -> None:
+def check_enough(task: Task, num_items: int, workers: int, invalid: dict[str, str], is_repeated: bool) -> None:
     """Raise an error if the model has no blocks, or if invalid boundaries leave fewer items than workers.
 
     Args:
         num_items: The number of blocks after which a stage can end, plus one.
         invalid: The reason why no stage can end after a block, by block name.
+        is_repeated: Whether no block runs exactly once, and some run more often.
     """
     subject = f"{type(task).__name__}'s model"
     if invalid and num_items < workers:
         name = next(reversed(invalid))
+        once = " If loss calls the model several times, concatenate the inputs of those calls." if is_repeated else ""
         raise TaskError(
             f"{subject} cannot be split into {workers} stages. No stage can end after block {name!r}, because "
-            f"{invalid[name]}. Return other modules from the task's blocks(model), or use --pattern sharded."
+            f"{invalid[name]}.{once} Return other modules from the task's blocks(model), or use --pattern sharded."
         )
     if num_items == 1:
         raise Incompatible(

@@ -23,7 +23,7 @@ from torch.autograd.function import BackwardCFunction
 
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.blocks import kind_of
-from weft.engine.model.deferred_init import tensors_of
+from weft.engine.model.deferred_init import leaves_of, tensors_of
 from weft.engine.model.precision import without_compilation
 from weft.engine.model.running_buffers import BufferSlot, buffer_slots, discard_writes
 from weft.errors import TaskError, WeftError
@@ -31,7 +31,7 @@ from weft.machine.out_of_memory import is_out_of_memory
 from weft.patterns.model_parallel.pipeline.surprises import USE_BLOCKS
 from weft.patterns.model_parallel.pipeline.tape import LEARNED, STATE, Boundary, Tape
 from weft.patterns.model_parallel.planning.facts import DataFlow, PipelineFacts
-from weft.task import Task
+from weft.task import PerExample, Task
 from weft.utils.tracebacks import one_line
 
 REST = "the rest"  # the item after the last block
@@ -237,13 +237,13 @@ class StagedModel:
             with nullcontext() if tape.in_module else tape:
                 result = code()
             if tape.item < len(self.names):
-                self._skip_to(tape, len(self.names), result)
+                self._skip_to(tape, len(self.names), result_tensors(result))
         except StageEnded:
             return tape.boundary()
         finally:
             self.tape = None
         if tape.received.calls:
-            tape.require("the result", tensors_of(result))
+            tape.require("the result", result_tensors(result))
         return result
 
     def _explain(self, tape: Tape, error: Exception) -> None:
@@ -269,9 +269,14 @@ class StagedModel:
 
     def _out_of_order(self, k: int, verb: str) -> OutOfOrder:
         return OutOfOrder(
-            f"{type(self.task).__name__} {verb} block {self.names[k]!r} in some calls. Here, each block must run once "
-            "per call, in a fixed order. Leave it out of the task's blocks(model)."
+            f"{type(self.task).__name__} {verb} block {self.names[k]!r} in some calls. Leave it out of the task's "
+            "blocks(model)."
         )
+
+
+def result_tensors(result: Any) -> list[torch.Tensor]:
+    """Return the tensors in a loss, or in the result of ``Task.evaluate``."""
+    return tensors_of([leaf.values if isinstance(leaf, PerExample) else leaf for leaf in leaves_of(result)])
 
 
 def describe_failed_replay(error: Exception) -> str:

@@ -19,12 +19,17 @@ class Needs(msgspec.Struct, kw_only=True):
     """The changes with which a stage could continue. Every worker of the pipeline applies them."""
 
     why: str
+    module: str = ""  # the latest one that was called
     item: int = 0  # where the stage stopped
     tensors: list[str] = []  # the keys of tensors that earlier stages must send
     parameters: list[str] = []  # the parameters that its worker must borrow
     opened: list[str] = []  # the kinds of modules that cannot be one call on the tape
     closed: list[str] = []  # the untraced modules whose code cannot be replayed
     writes_in_place: bool = False
+
+    def describe(self) -> str:
+        where = f" (at or after module {self.module!r})" if self.module else ""
+        return f"The task's code took an unexpected path, where {self.why}{where}. {USE_BLOCKS}."
 
     def added_to(self, flow: DataFlow) -> DataFlow:
         """Return a copy of ``flow`` that meets these needs, apart from the parameters."""
@@ -41,7 +46,7 @@ class Surprise(TaskError):
     """Raised if a stage cannot continue as planned. The workers then meet its ``needs``, and repeat the passes."""
 
     def __init__(self, needs: Needs) -> None:
-        super().__init__(f"The task's code took an unexpected path, where {needs.why}. {USE_BLOCKS}.")
+        super().__init__(needs.describe())
         self.needs = needs
 
 

@@ -139,9 +139,8 @@ class Tape(TorchFunctionMode):
             raise self.surprised(f"{user} needs a tensor that this stage does not have", tensors=keys)
 
     def surprised(self, what: str, **needs: Any) -> Surprise:
-        """Record and return the error for ``what`` has happened. ``needs`` are the fields of ``Needs``."""
-        where = f" (at or after module {self.module!r})" if self.module else ""
-        self.surprise = self.surprise or Surprise(Needs(why=what + where, item=self.item, **needs))
+        """Record and return the error that describes ``what`` has happened. ``needs`` are fields of ``Needs``."""
+        self.surprise = self.surprise or Surprise(Needs(why=what, module=self.module, item=self.item, **needs))
         return self.surprise
 
     def call_module(self, name: str, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:

@@ -24,7 +24,8 @@ from weft.engine.model.deferred_init import tensors_of
 from weft.engine.model.precision import full_precision
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.pipeline.backward import full_backward, needing_gradients, take_grad
-from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
+from weft.patterns.model_parallel.pipeline.stage_runner import OutOfOrder, StagedModel
+from weft.patterns.model_parallel.pipeline.surprises import Surprise
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.task import Task
@@ -114,12 +115,18 @@ class Wave:
         return output
 
     def _run(self, code: Callable[[], Any], begin: int, end: int, inputs: Any) -> Any:
-        outer = self.staged.compute
-        self.staged.compute = self._compute
+        staged = self.staged
+        outer = (staged.compute, staged.may_skip, staged.may_repeat)
+        staged.compute = self._compute
+        staged.may_skip = staged.may_repeat = False
         try:
-            return self.staged.run(code, range(begin, end), inputs)
+            return staged.run(code, range(begin, end), inputs)
+        except (OutOfOrder, Surprise) as error:
+            raise TaskError(
+                f"chunks={self.chunks} needs the same path in every call. {error} Or use -o chunks=1."
+            ) from None
         finally:
-            self.staged.compute = outer
+            staged.compute, staged.may_skip, staged.may_repeat = outer
 
     def _compute(self, k: int, forward: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         if k not in self.inside or time_dim(self.staged.blocks[k]) is None:

@@ -65,7 +65,8 @@ def learn(trial: SplitTrial, facts: Facts) -> Facts:
     if pattern.compile and eager:
         text = (
             f"compile=true does not apply to {summarize_names(eager)}, because a pipeline must follow the tensors "
-            "that leave these blocks through hooks or attributes. To compile them, use --pattern sharded."
+            "that leave these blocks through hooks or attributes. To compile them, return those tensors from "
+            "the blocks, or use --pattern sharded."
         )
         facts = facts.with_warnings(with_page(text, "memory"))
     facts = with_untraced_statistics(facts, tried.model, pipeline.flow.untraced)
