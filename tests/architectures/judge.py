@@ -78,9 +78,12 @@ def failure_of(error: BaseException) -> Outcome:
         return Outcome(results.HUNG, reason_of(text))
     if isinstance(error, NotEquivalent):
         return Outcome(results.DIFFERS, reason_of(text))
-    if isinstance(error, weft.ConfigError | weft.TaskError) and not re.search(r'Traceback|File ".*", line', text):
-        return Outcome(results.REJECTED, reason_of(text))
-    return Outcome(results.CRASHED, reason_of(getattr(error, "cause", "") or f"{type(error).__name__}: {text}"))
+    cause = getattr(error, "cause", "")
+    by_worker = re.fullmatch(r"(?s)(?:Incompatible|ConfigError|TaskError): (.*)", cause)
+    is_rejection = by_worker or isinstance(error, weft.ConfigError | weft.TaskError)
+    if is_rejection and not re.search(r'Traceback|File ".*", line', text):
+        return Outcome(results.REJECTED, reason_of(by_worker[1] if by_worker else text))
+    return Outcome(results.CRASHED, reason_of(cause or f"{type(error).__name__}: {text}"))
 
 
 def compare(result: weft.RunResult, expected: plain.Trained) -> Outcome:

@@ -48,6 +48,7 @@ def test_a_sample_has_the_published_outcome(judge, name, mode):
         (weft.ConfigError("Use blocks."), results.REJECTED),
         (weft.TaskError('It failed:\n  File "/usr/lib/weft/axis.py", line 3'), results.CRASHED),
         (MemberFailed("Rank 0 failed.", cause="KeyError: 3"), results.CRASHED),
+        (MemberFailed("Rank 0 failed.", cause="Incompatible: Use blocks."), results.REJECTED),
         (MemberFailed("Rank 0 is silent.", page="Rank 1 waits."), results.HUNG),
         (NotEquivalent("Not equal."), results.DIFFERS),
         (KeyError(3), results.CRASHED),

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import pytest
 import torch
-from tests.support.reference import distance, train_full_batch
+from tests.support.reference import Regression, distance, train_full_batch, train_reference
 from tests.support.tiers import rest_full
 from torch import Tensor, nn
 
@@ -257,6 +257,51 @@ def test_sharded_model_rejects_replaced_modules_and_parameters(tmp_path: Path, p
             run_dir=tmp_path,
             dtype="float64",
         )
+
+
+class Activated(nn.Module):
+    def __init__(self, layer: nn.Module, function: Any) -> None:
+        super().__init__()
+        self.layer = layer
+        self.function = function
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.function(self.layer(x))
+
+
+class SwitchesCode(Regression):
+    """Moves each block's layer into a new module in the first call, as BigBird does for short sequences."""
+
+    def __init__(self, is_block: bool = False) -> None:
+        super().__init__()
+        self.is_block = is_block
+
+    def model(self) -> nn.Module:
+        blocks = [Activated(nn.Linear(*sizes), torch.relu) for sizes in ((6, 64), (64, 64), (64, 64), (64, 1))]
+        return nn.Sequential(*(block if self.is_block else Activated(block, torch.clone) for block in blocks))
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        places = model.named_children() if self.is_block else [("layer", block.layer) for block in model]
+        for block, (name, old) in list(zip(model, places, strict=True)):
+            if old.function is torch.relu:
+                setattr(model if self.is_block else block, name, Activated(old.layer, torch.tanh))
+        return super().loss(model, batch)
+
+
+@pytest.mark.multiprocess
+@pytest.mark.usefixtures("split_finely")
+@pytest.mark.parametrize("pattern", ["sharded", "tensor", "pipeline"])
+def test_a_split_model_may_move_its_layers_into_a_new_module(tmp_path: Path, pattern: str) -> None:
+    weft.run(SwitchesCode(), pattern, workers=2, steps=3, run_dir=tmp_path, dtype="float64")
+    assert distance(final_parameters(tmp_path), train_reference(SwitchesCode(), steps=3, batch=24)) < EQUAL
+
+
+@pytest.mark.multiprocess
+@pytest.mark.usefixtures("split_finely")
+@pytest.mark.parametrize("pattern", ["sharded", "pipeline"])
+def test_a_block_itself_cannot_be_replaced(tmp_path: Path, pattern: str) -> None:
+    with pytest.raises(WeftError, match="SwitchesCode replaces module '0'"):
+        weft.run(SwitchesCode(is_block=True), pattern, workers=2, steps=3, run_dir=tmp_path)
 
 
 class Grows(Task):

@@ -29,8 +29,12 @@ def forbid_replacement(model: nn.Module, who: str) -> Iterator[None]:
             return
         if isinstance(new, nn.Module) and (new in modules or next(new.parameters(), None) is None):
             return
-        kind = "module" if isinstance(new, nn.Module) else "parameter"
         path = ".".join(filter(None, (names[module], name)))
+        old = module._modules.get(name)
+        if isinstance(new, nn.Module) and old is not None and old in names and changes_only_code(old, new):
+            names[new] = path
+            return
+        kind = "module" if isinstance(new, nn.Module) else "parameter"
         raise Incompatible(
             f"{who} replaces {kind} {path!r} of its model during training. The model is split across workers, so the "
             f"new {kind} would not be trained. Create the {kind} once in model(), and update its values in place "
@@ -43,3 +47,20 @@ def forbid_replacement(model: nn.Module, who: str) -> Iterator[None]:
     finally:
         for hook in hooks:
             hook.remove()
+
+
+def changes_only_code(old: nn.Module, new: nn.Module) -> bool:
+    """Return True if ``new`` has the same layers as ``old``, as when BigBird switches to another kind of attention.
+
+    The layers keep their shards and hooks. Whatever a pattern has attached to ``old`` itself would be lost.
+    """
+    has_hooks = old._forward_pre_hooks or old._forward_hooks
+    is_wrapped = "forward" in vars(old) or "_call_impl" in vars(old)
+    return not (has_hooks or is_wrapped) and stateful_members(old) == stateful_members(new)
+
+
+def stateful_members(module: nn.Module) -> dict[str, int]:
+    """Return the IDs of the module's own parameters and buffers, and of the children that have any, by name."""
+    tensors = [*module.named_parameters(recurse=False), *module.named_buffers(recurse=False)]
+    layers = [(name, child) for name, child in module.named_children() if [*child.parameters(), *child.buffers()]]
+    return {name: id(member) for name, member in (*tensors, *layers)}
