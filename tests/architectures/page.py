@@ -60,6 +60,7 @@ loss also match a plain PyTorch loop that shares no code with Weft. LoRA uses `t
 - Dropout, router noise and load-balancing losses are off, and CLIP's loss scores only the matching pairs. A loss that
   compares the examples of a batch [depends on how the batch is divided](equivalence.md#example).
 - The language models get only text, so the image and audio towers that some of them have do not run.
+- A pipeline balances the measured time of its stages, so its parts of the parameters vary between runs.
 - The runs use CPUs, so they do not cover the fused kernels that some models use on GPUs.
 
 ## Models

@@ -62,6 +62,8 @@ def candidates(family: str) -> Iterator[dict[str, Any]]:
     for width in WIDTHS:
         for explicit in ((list,), (), (list, int), (int,), (list, int, NoneType)):
             yield shrunk(default, width, explicit)
+    for width in WIDTHS:  # the cache of a hybrid fails if its default has no attention layer
+        yield shrunk(default, width, (list,)) | {"use_cache": False}
 
 
 def shrunk(config: Any, width: int, explicit: tuple[type, ...]) -> dict[str, Any]:
@@ -99,6 +101,8 @@ def resized(config: Any, name: str, width: int) -> dict[str, int]:
     limit = limit_of(name, width)
     if re.search("(key_value|kv)_heads", name) and value < (setting(config, "num_attention_heads") or 0):
         limit = HEADS // 2  # the attention stays grouped
+    if name == "head_dim" and not setting(config, "num_attention_heads"):
+        limit *= setting(config, "expand") or 1  # the heads of a state-space model divide its inner width
     if limit is not None and (limit < value or re.fullmatch(f"{DEPTH}|{WIDTH}", name)):  # a few defaults are too small
         return {name: limit}
     return {}
