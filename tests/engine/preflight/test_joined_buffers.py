@@ -125,5 +125,5 @@ def test_a_buffer_that_is_replaced_is_not_mistaken_for_later_tensors() -> None:
 
     task, model = Regression(), nn.Sequential(nn.Linear(6, 6), Net("mean"), MakesMany(1, 1))
     batch = task.data()[0][:8]
-    _, uses = trace_data_flow(task, model, ["0", "1", "2"], [TaskCall(task.loss, batch, True)], ["1.kept"])
+    _, uses, _ = trace_data_flow(task, model, ["0", "1", "2"], [TaskCall(task.loss, batch, True)], ["1.kept"])
     assert uses["1.kept"] == [1]

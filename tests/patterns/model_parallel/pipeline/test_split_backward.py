@@ -156,6 +156,6 @@ def test_a_module_that_is_called_several_times_gets_its_gradient_once(is_shared_
         return (hidden * second(shared(images[1]))).sum()
 
     expected = torch.autograd.grad(loss(), [x, *weights])
-    back, later = input_gradient([loss()], [torch.ones((), dtype=torch.float64)], [x], weights)
+    back, later = input_gradient([loss()], [torch.ones((), dtype=torch.float64)], [x], weights, allows_reuse=True)
     later()
     torch.testing.assert_close([*back, *(p.grad for p in weights)], list(expected))

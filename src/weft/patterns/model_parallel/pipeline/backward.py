@@ -42,12 +42,20 @@ def full_backward(outputs: Sequence[Tensor], grads: Sequence[Tensor], inputs: Se
 
 
 def input_gradient(
-    outputs: Sequence[Tensor], grads: Sequence[Tensor], inputs: Sequence[Tensor], weights: Sequence[nn.Parameter]
+    outputs: Sequence[Tensor],
+    grads: Sequence[Tensor],
+    inputs: Sequence[Tensor],
+    weights: Sequence[nn.Parameter],
+    allows_reuse: bool = False,
 ) -> tuple[list[Tensor], Callable[[], None]]:
     """Return the gradients of a stage's inputs, and a callback that computes the weight gradients later.
 
     ``outputs``, ``grads`` and ``inputs`` are as in ``full_backward``. The first stage needs no input gradients, so its
     entire backward pass is deferred to the callback.
+
+    Args:
+        allows_reuse: Whether to also handle a module that is called several times. That repeats work, so the preflight
+            turns it off, and excludes the schedules that need it for every batch.
     """
     from torch.distributed.pipelining._backward import (
         construct_reverse_graph,
@@ -74,14 +82,14 @@ def input_gradient(
         raise cause from cause.__cause__
 
     def later() -> None:
-        # A module that is called several times joins the graph in several places. The pass of one group then crosses
-        # the nodes of others, and torch may put a weight in two groups, which would count its gradient twice.
+        # The pass for a reused module crosses the nodes of other groups. torch may also put its weights in two groups,
+        # which would count their gradients twice.
         grouped = [node for group in groups for node in group["params"]]
-        if len(set(grouped)) < len(grouped):
+        is_reused = allows_reuse and any(len(group["intermediates"]) > 1 for group in groups)
+        if is_reused and len(set(grouped)) < len(grouped):
             torch.autograd.backward(edges, grads, inputs=weights)
         else:
-            is_shared = any(len(group["intermediates"]) > 1 for group in groups)
-            stage_backward_weight(iter(weights), groups, retain_graph=is_shared)
+            stage_backward_weight(iter(weights), groups, retain_graph=is_reused)
 
     return gradients_of(inputs), later
 

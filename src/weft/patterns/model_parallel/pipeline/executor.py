@@ -294,7 +294,7 @@ class PipelineStep:
         # PyTorch's split backward pass assumes a chain of blocks.
         if action.kind == "B" or self.executor.staged.flow.has_side_gradients:
             return full_backward(ran.output, grads, ran.inputs)
-        output, self.later[key] = input_gradient(ran.output, grads, ran.inputs, self.weights)
+        output, self.later[key] = input_gradient(ran.output, grads, ran.inputs, self.weights, allows_reuse=True)
         return output
 
     def _forward(self, stage: int, piece: int, received: Sequence[Tensor] | None) -> list[Tensor]:

@@ -11,7 +11,7 @@ import torch
 from torch import nn
 
 from weft.engine.inspection.rng_state import preserve_host_rng
-from weft.engine.model.blocks import find_blocks
+from weft.engine.model.blocks import find_blocks, kind_of
 from weft.engine.preflight.abridgement import Abridgement
 from weft.errors import Incompatible, TaskError
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, extend_to_skipped_blocks, trace_data_flow
@@ -51,10 +51,8 @@ def learn(
 
     runs = count_runs(task, model, training)
     invalid = {name: f"the block runs {count} times in one call of loss" for name, count in runs.items() if count != 1}
-    for each in other_batches:  # the task need not accept one that the run never produces
-        with suppress(Exception), preserve_host_rng(), torch.random.fork_rng(devices=[]):
-            counts = count_runs(task, model, training._replace(batch=each))
-            optional.update(name for name, count in counts.items() if count != 1)
+    if len(set(map(kind_of, runs))) > 1:  # a single list of blocks has no side branch
+        optional |= varying_blocks(task, model, other_batches)
     split_modules = [*tensor.styles, *tensor.entered] if tensor else []
     if tensor is not None:
         invalid |= dict.fromkeys(tensor.blocks_with_sharded_output, "tensor parallelism splits its output")
@@ -153,6 +151,16 @@ def boundaries_across_buffers(
         for buffer in written
         for name in names[uses[buffer][0] : uses[buffer][-1]]
     }
+
+
+def varying_blocks(task: Task, model: nn.Module, batches: Iterable[Any]) -> set[str]:
+    """Return the blocks that do not run exactly once for one of the training ``batches``."""
+    varying: set[str] = set()
+    for batch in batches:  # the task need not accept one that the run never produces
+        with suppress(Exception), preserve_host_rng(), torch.random.fork_rng(devices=[]):
+            runs = count_runs(task, model, TaskCall(task.loss, batch, is_training=True))
+            varying.update(name for name, count in runs.items() if count != 1)
+    return varying
 
 
 def count_runs(task: Task, model: nn.Module, call: TaskCall) -> dict[str, int]:
