@@ -227,6 +227,13 @@ def test_an_optional_part_trains_as_in_a_plain_loop(tmp_path, name):
     check_equals_one_process(train(tmp_path, task, pattern, workers), task)
 
 
+@pytest.mark.multiprocess
+@pytest.mark.gpus(2)
+def test_a_stage_borrows_a_tower_over_nccl(tmp_path):
+    task = Multimodal(last, LATE)
+    check_equals_one_process(train(tmp_path, task, stages("1f1b"), 2, device="cuda"), task)
+
+
 class Masked(Multimodal):
     """Only the first step has an image. Step 3 ignores some examples, which a filler with that image replaces."""
 
