@@ -42,12 +42,20 @@ def full_backward(outputs: Sequence[Tensor], grads: Sequence[Tensor], inputs: Se
 
 
 def input_gradient(
-    outputs: Sequence[Tensor], grads: Sequence[Tensor], inputs: Sequence[Tensor], weights: Sequence[nn.Parameter]
+    outputs: Sequence[Tensor],
+    grads: Sequence[Tensor],
+    inputs: Sequence[Tensor],
+    weights: Sequence[nn.Parameter],
+    allows_reuse: bool = False,
 ) -> tuple[list[Tensor], Callable[[], None]]:
     """Return the gradients of a stage's inputs, and a callback that computes the weight gradients later.
 
     ``outputs``, ``grads`` and ``inputs`` are as in ``full_backward``. The first stage needs no input gradients, so its
     entire backward pass is deferred to the callback.
+
+    Args:
+        allows_reuse: Whether to also handle a module that is called several times. That repeats work, so the preflight
+            turns it off, and excludes the schedules that need it for every batch.
     """
     from torch.distributed.pipelining._backward import (
         construct_reverse_graph,
@@ -57,10 +65,13 @@ def input_gradient(
     )
 
     outputs, grads = differentiable(outputs, grads)
-    if not inputs or not outputs:
+    edges = [get_gradient_edge(t) for t in outputs]
+    ends = [edge.node for edge in edges]
+    reached: set[Any] = set()
+    if inputs:
+        reached, _ = reverse_closure([get_gradient_edge(t).node for t in inputs], set(), construct_reverse_graph(ends))
+    if reached.isdisjoint(ends):
         return gradients_of(inputs), lambda: torch.autograd.backward(outputs, grads)
-    ends = [get_gradient_edge(t).node for t in outputs]
-    reached, _ = reverse_closure([get_gradient_edge(t).node for t in inputs], set(), construct_reverse_graph(ends))
     if not reached.issuperset(ends):  # torch would lose the gradients of an output that depends on no input
         return full_backward(outputs, grads, inputs), lambda: None
     roots = [t.clone() if t._is_view() or t.is_leaf else t for t in outputs]  # torch detaches them in place
@@ -71,7 +82,14 @@ def input_gradient(
         raise cause from cause.__cause__
 
     def later() -> None:
-        stage_backward_weight(iter(weights), groups)
+        # The pass for a reused module crosses the nodes of other groups. torch may also put its weights in two groups,
+        # which would count their gradients twice.
+        grouped = [node for group in groups for node in group["params"]]
+        is_reused = allows_reuse and any(len(group["intermediates"]) > 1 for group in groups)
+        if is_reused and len(set(grouped)) < len(grouped):
+            torch.autograd.backward(edges, grads, inputs=weights)
+        else:
+            stage_backward_weight(iter(weights), groups, retain_graph=is_reused)
 
     return gradients_of(inputs), later
 
