@@ -101,8 +101,8 @@ def resized(config: Any, name: str, width: int) -> dict[str, int]:
     limit = limit_of(name, width)
     if re.search("(key_value|kv)_heads", name) and value < (setting(config, "num_attention_heads") or 0):
         limit = HEADS // 2  # the attention stays grouped
-    if name == "head_dim" and not setting(config, "num_attention_heads"):
-        limit *= setting(config, "expand") or 1  # the heads of a state-space model divide its inner width
+    if name == "head_dim" and setting(config, "expand") and not setting(config, "num_attention_heads"):
+        return {name: limit * setting(config, "expand")}  # the heads of a state-space model divide its inner width
     if limit is not None and (limit < value or re.fullmatch(f"{DEPTH}|{WIDTH}", name)):  # a few defaults are too small
         return {name: limit}
     return {}
