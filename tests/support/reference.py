@@ -55,7 +55,7 @@ def train_reference(
         optimizer.step()
         if schedule is not None:
             schedule.step()
-    return {n: t.detach() for n, t in model.state_dict().items() if t.is_floating_point()}
+    return {n: t.detach() for n, t in model.state_dict().items() if t.is_floating_point() or t.is_complex()}
 
 
 def train_full_batch(task: weft.Task, steps: int) -> dict[str, Tensor]:
@@ -375,4 +375,4 @@ def train_local_sgd(
                 for a, p in zip(anchor, (p for p in model.parameters() if p.requires_grad), strict=True):
                     p.data.copy_(a.data)
             weights, local_steps = [0.0] * len(models), 0
-    return {n: t.detach() for n, t in models[0].state_dict().items() if t.is_floating_point()}
+    return {n: t.detach() for n, t in models[0].state_dict().items() if t.is_floating_point() or t.is_complex()}

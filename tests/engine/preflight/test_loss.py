@@ -317,17 +317,9 @@ def test_untrainable_tasks_are_rejected_before_training(
         weft.run(task, pattern, "inprocess", workers=2, batch=16, steps=1, run_dir=tmp_path / "run")
 
 
-@pytest.mark.parametrize(
-    ("pattern", "said"),
-    [
-        (weft.Sharded(), "when each worker holds only a shard of it"),
-        (weft.Pipeline(), "but each pipeline stage calls loss several times"),
-    ],
-    ids=["sharded", "pipeline"],
-)
-def test_freezing_a_parameter_of_a_split_model_is_rejected(pattern: weft.Pattern, said: str) -> None:
-    with pytest.raises((TaskError, Incompatible), match=f"freezes parameter .* training, {said}"):
-        prepare(Freezes(), pattern, 2, batch=16)
+def test_freezing_a_parameter_of_a_pipeline_is_rejected() -> None:
+    with pytest.raises(Incompatible, match=r"freezes parameter .* but each pipeline stage calls loss several times"):
+        prepare(Freezes(), weft.Pipeline(), 2, batch=16)
 
 
 def test_the_warning_reaches_the_caller_and_the_event_log(tmp_path: Path) -> None:

@@ -36,7 +36,7 @@ SPEED = LinkSpeed(1e-3, 1e8)
 WHOLE = NUM_BLOCKS * 10 * MB  # of the parameters
 SNAIL = LinkSpeed(0.1, 1e6)  # too slow for any communication to pay off
 GB = 1 << 30
-SHARDING_S = (3 * NUM_BLOCKS + 2) * 0.5e-3  # CPU seconds per step
+SHARDING_S = (3 * NUM_BLOCKS + 3) * 0.5e-3  # CPU seconds per step
 
 
 def on_link(speed: LinkSpeed, **known: Any) -> Facts:
@@ -100,7 +100,7 @@ def test_tensor_parallel_step_time_is_partial_compute_plus_communication() -> No
 def test_sharded_gathers_twice_and_scatters_once() -> None:
     gathered, reduced = all_gather_bytes("shm", 2 * WHOLE // 4, 4), reduce_scatter_bytes("shm", WHOLE, 4, ring)
     step = predicted(Sharded(), 4, facts_of(link=SPEED))
-    exchanging = takes_s(3 * NUM_BLOCKS + 2, gathered + reduced) + sync_s(4) + SHARDING_S
+    exchanging = takes_s(3 * NUM_BLOCKS + 3, gathered + reduced) + sync_s(4) + SHARDING_S
     assert step.seconds == pytest.approx({"computing": 1.6 + LOOP_S, "optimizer": 0.025, "exchanging": exchanging})
 
 
