@@ -45,7 +45,8 @@ def test_costs_match_plain_pytorch(tmp_path, peer, pattern, workers, width):
     print(f"Weft: {actual}\n{peer}: {plain}")
 
     assert actual["syncs"] == 1
-    assert actual["host_collectives"] == 1
+    votes = 0 if peer == "ddp" else pattern.accumulate  # on the blocks that the workers have run
+    assert actual["host_collectives"] == 1 + votes
     for name in ("collectives", "bytes", "bytes_after_backward", "peak_bytes"):
         assert 0 < actual[name] <= 1.1 * plain[name], name
     if peer == "ddp":  # its own peak is in the set-up, and would hide a second copy of the gradients

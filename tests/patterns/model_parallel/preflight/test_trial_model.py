@@ -17,8 +17,9 @@ from weft.driver.request import make_config
 from weft.engine.model.deferred_init import DeferredInit, all_tensors
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
-from weft.errors import Incompatible, MemberFailed, TaskError
+from weft.errors import Incompatible, MemberFailed
 from weft.patterns.model_parallel.pipeline import stage_profiler
+from weft.patterns.model_parallel.planning.facts import ShardingFacts
 from weft.patterns.model_parallel.preflight import trial_model
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("small_heap"), pytest.mark.usefixtures("split_finely")]
@@ -245,8 +246,7 @@ def test_mistakes_are_still_found(facts_of):
             return model
 
     assert "is a sum over the examples" in facts_of(Summed()).about_loss
-    with pytest.raises(TaskError, match=r"'4\.mlp\.0\.weight' outside"):
-        facts_of(Penalized())
+    assert ShardingFacts.of(facts_of(Penalized())).used_outside == ["4.mlp.0.weight"]
     with pytest.raises(Incompatible, match="gradient hook"):
         facts_of(Hooked())
 

@@ -67,17 +67,19 @@ class ShardingPlan(AxisPlan):
         split = self.split
         params = dense(params)
         gathered = self.sharding.as_gathered(params)
-        shard_bytes = split.held_bytes(gathered)
-        gathers = 1
-        if split.reshard_after_forward:  # parameters outside any block are kept until the backward pass ends
-            shard_bytes += split.held_bytes([p for block in self._by_block(gathered) for p in block])
-            gathers = 2
-        nbytes = all_gather_bytes(transport, shard_bytes, self.size)
-        nbytes += reduce_scatter_bytes(transport, split.held_bytes(trainable(params)) * self.size, self.size, bytes_for)
-        num_blocks = len(self.sharding.block_bytes)
-        exchanges = (gathers + 1) * num_blocks + (3 if num_blocks else 2)  # the root's two, and the vote on the blocks
         passes = self.facts.passes_per_step(split.accumulate)
-        return Traffic(nbytes * passes, exchanges * passes)
+        gathers = 2 if split.reshard_after_forward else 1
+
+        # The parameters outside any block stay gathered until the last backward pass ends.
+        in_blocks = split.held_bytes([p for block in self._by_block(gathered) for p in block])
+        shard_bytes = split.held_bytes(gathered) + (passes * gathers - 1) * in_blocks
+        gradient_bytes = split.held_bytes(trainable(params)) * self.size
+        nbytes = all_gather_bytes(transport, shard_bytes, self.size)
+        nbytes += passes * reduce_scatter_bytes(transport, gradient_bytes, self.size, bytes_for)
+
+        num_blocks = len(self.sharding.block_bytes)
+        votes = 1 if num_blocks else 0
+        return Traffic(nbytes, passes * ((gathers + 1) * num_blocks + votes + 1) + 1)
 
     def exposed_s(self, sent: Traffic, computing_s: float) -> float:
         machines = self.facts.machines

@@ -72,7 +72,8 @@ def changes_only_code(old: nn.Module, new: nn.Module) -> bool:
     """
     has_hooks = old._forward_pre_hooks or old._forward_hooks
     is_wrapped = "forward" in vars(old) or "_call_impl" in vars(old)
-    return not (has_hooks or is_wrapped) and stateful_members(old) == stateful_members(new)
+    has_parameters = next(old.parameters(recurse=False), None) is not None  # FSDP would keep assigning them to old
+    return not (has_hooks or is_wrapped or has_parameters) and stateful_members(old) == stateful_members(new)
 
 
 def stateful_members(module: nn.Module) -> dict[str, int]:

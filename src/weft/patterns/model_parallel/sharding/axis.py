@@ -117,8 +117,10 @@ class ShardingAxis(Axis):
     def backward(self, is_last: bool, has_examples: bool) -> Iterator[None]:
         sharder = self.sharder
         sharder.log.counting = has_examples
+        model = cast(FSDPModule, self.model)
+        model.set_reshard_after_backward(is_last, recurse=False)  # the next micro-batch would gather the root at once
         if self.position.is_hybrid:
-            cast(FSDPModule, self.model).set_requires_all_reduce(is_last)
+            model.set_requires_all_reduce(is_last)
         with self.replicated.backward(has_examples, sharder.log.used):
             yield
         if sharder.overlap is not None:

@@ -35,6 +35,7 @@ class OutsideUses:
                         func(param.unsharded_param, *args[1:], **kwargs)
                     return func(*args, **kwargs)
 
+        WatchedShard.__name__ = WatchedShard.__qualname__ = DTensor.__name__  # as it appears in messages
         self._shards = [param.sharded_param for param in params]
         self._class = WatchedShard
 
