@@ -70,7 +70,7 @@ class Failing(Regression):
             if self.how == "library":
                 model(torch.ones(2, 5))
             if self.how == "mismatch" and torch.distributed.get_rank():
-                model(batch[0])
+                model[0].bias.requires_grad_(False)
         return super().loss(model, batch)
 
     def blocks(self, model: nn.Module) -> list[nn.Module]:

@@ -203,8 +203,9 @@ class DynamicBlocks(Stacked):
 @pytest.mark.parametrize("how", rest_soak(["order", "some"]))
 def test_workers_may_gather_different_blocks(tmp_path: Path, how: str) -> None:
     """The blocks have equal sizes, so mismatched all-gathers would succeed silently."""
-    actual = train(tmp_path / "run", DynamicBlocks(how), Sharded(), 2, steps=20)
-    assert distance(actual, train(tmp_path / "whole", DynamicBlocks(how), weft.AllReduce(), 2, steps=20)) <= EQUAL
+    for pattern in (Sharded(), weft.AllReduce()):
+        train(tmp_path / pattern.name, DynamicBlocks(how), pattern, 2, steps=20)
+    assert distance(final_parameters(tmp_path / "sharded"), final_parameters(tmp_path / "allreduce")) <= EQUAL
 
 
 # -- random numbers from Python and NumPy
