@@ -59,7 +59,7 @@ def test_costs_match_plain_pytorch(tmp_path, peer, pattern, workers, width):
         pytest.param(AllReduce(overlap="off"), 2, 1, id="no-overlap"),
         pytest.param(AllReduce(autocast="fp16", clip_norm=1.0), 2, 2, id="fp16"),
         pytest.param(LocalSGD(every=20, island=2), 2, 1, id="island"),
-        pytest.param(Sharded(reshard=False, recompute=True, autocast="fp16"), 2, 2, id="sharded-fp16"),
+        pytest.param(Sharded(reshard=False, recompute=True, autocast="fp16"), 2, 3, id="sharded-fp16"),
         pytest.param(Tensor(clip_norm=1.0), 2, 1, id="tensor"),
         pytest.param(Mesh(data=2, tensor=2), 4, 1, id="data-tensor"),
         pytest.param(AllReduce(compress="sign"), 3, 1, id="sign"),

@@ -17,6 +17,7 @@ from weft.comm.link import Link
 from weft.errors import Mismatch
 
 BOUNDARY = -1  # stands for the start or the end of a micro-batch
+STEP = -2  # stands for the start of a step, whose first micro-batch also gathers the root
 STALL_S = 0.4
 VERSION = "version"  # the key that counts the writes to the store
 
@@ -48,6 +49,7 @@ class CollectiveOrder:
     def training(self) -> Iterator[None]:
         """Provide the context for a step's passes. Outside of it, every collective is compared."""
         self._is_training = True
+        self._latest = (BOUNDARY, STEP)
         try:
             yield
         finally:
