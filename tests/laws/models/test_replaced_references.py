@@ -170,6 +170,7 @@ CASES = {
         ("federated", "frozen later"),
         pytest.param("shared step", "all at once", marks=pytest.mark.multiprocess),
         pytest.param("sharded", "buffers later, wrapper", marks=pytest.mark.multiprocess),
+        pytest.param("sharded", "thawed", marks=pytest.mark.multiprocess),
     ],
 )
 def test_other_patterns_equal_one_process(tmp_path: Path, name: str, case: str) -> None:
@@ -184,7 +185,6 @@ def test_other_patterns_equal_one_process(tmp_path: Path, name: str, case: str) 
         *((name, "average", "average of the weights") for name in ("localsgd", "gossip", "ps", "federated")),
         pytest.param("pipeline", "buffers later", "first to write to buffer", marks=pytest.mark.multiprocess),
         pytest.param("pipeline", "frozen later", "freezes parameter", marks=pytest.mark.multiprocess),
-        pytest.param("sharded", "thawed", "freezes parameter", marks=pytest.mark.multiprocess),
     ],
 )
 def test_other_patterns_reject_unsupported_changes(tmp_path: Path, name: str, case: str, cause: str) -> None:

@@ -67,9 +67,9 @@ class Refuses(Regression):
 
 
 def test_an_incompatible_pattern_is_reported_and_the_others_run(tmp_path: Path) -> None:
-    found = weft.compare(Refuses(), "sharded,allreduce,mesh", rounds=1, run_dir=tmp_path / "all", **SETTINGS)
+    found = weft.compare(Refuses(), "pipeline,allreduce,mesh", rounds=1, run_dir=tmp_path / "all", **SETTINGS)
     assert [len(row.trials) for row in found] == [0, 1, 0]
-    assert "freezes parameter" in found["sharded"].failure
+    assert "freezes parameter" in found["pipeline"].failure
     assert "an even number of workers, at least 4" in found["mesh"].failure
     assert found.advice.winner == "allreduce"
     assert read(tmp_path / "all") == found
