@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.engine.inspection.object_parts import inspectable_children
+from weft.engine.model.autograd_graph import leaves_behind
 from weft.errors import Incompatible, TaskError
 from weft.task import Task
 
@@ -60,7 +61,7 @@ def check_no_outside_parameters(task: Task, model: nn.Module, loss: Tensor) -> N
     Modules in eval mode are exempt, because they are taken to be fixed, like a teacher model.
     """
     parameter_ids = {id(p) for p in model.parameters()}
-    for leaf in leaves_of(loss):
+    for leaf in leaves_behind(loss.grad_fn):
         if id(leaf) in parameter_ids:
             continue
         if isinstance(leaf, nn.Parameter):
@@ -204,20 +205,6 @@ def find_owner(parameter: Tensor) -> tuple[nn.Module | None, str]:
                 if candidate is parameter:
                     return thing, name
     return None, ""
-
-
-def leaves_of(result: Tensor) -> Iterator[Tensor]:
-    """Yield the leaf tensors that receive gradients in a backward pass from ``result``."""
-    left = [result.grad_fn]
-    seen = set[torch.autograd.graph.Node]()
-    while left:
-        node = left.pop()
-        if node is None or node in seen:
-            continue
-        seen.add(node)
-        if isinstance(leaf := getattr(node, "variable", None), Tensor):
-            yield leaf
-        left += [each for each, _ in node.next_functions]
 
 
 def restore_order(module: nn.Module, names: Iterable[str]) -> None:

@@ -19,6 +19,7 @@ from torch.distributed import ProcessGroup
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils._pytree import tree_leaves
 
+from weft.engine.model.autograd_graph import leaves_behind
 from weft.scripts.ddp.interception import eager
 from weft.user_code.patching import Patches
 
@@ -37,17 +38,8 @@ def leaves_of_backward(tensors: Any, *args: Any, inputs: Any = None, **kwargs: A
 
     Parameters inside a reentrant checkpoint are not in the graph, so they are missing.
     """
-    pending = [root.node if isinstance(root, GradientEdge) else root.grad_fn for root in _flatten(tensors)]
-    visited = set()
-    leaves = set()
-    while pending:
-        node = pending.pop()
-        if node is None or node in visited:
-            continue
-        visited.add(node)
-        pending.extend(child for child, _ in node.next_functions)
-        if (leaf := getattr(node, "variable", None)) is not None:
-            leaves.add(id(leaf))
+    roots = [root.node if isinstance(root, GradientEdge) else root.grad_fn for root in _flatten(tensors)]
+    leaves = set(map(id, leaves_behind(*roots)))
     if inputs is None:
         return leaves
     return leaves & set(map(id, _flatten(inputs)))

@@ -7,13 +7,12 @@ from functools import partial
 from weft.engine.facts import Facts
 from weft.engine.model.blocks import find_blocks
 from weft.engine.optimizers.parameter_replacement import check_optimizer_uses_params
-from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.few_examples import few_examples
 from weft.engine.preflight.tried_task import TriedTask
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.layout import PIPELINE, SHARDED, TENSOR, MeshLayout
-from weft.patterns.model_parallel.planning.facts import ShardingFacts
+from weft.patterns.model_parallel.pipeline.random_skips import check_fixed_blocks
 from weft.patterns.model_parallel.preflight import pipeline_axis, sharding_axis, tensor_axis
 from weft.patterns.model_parallel.preflight.optimizer_scope import check_independent_updates
 from weft.patterns.model_parallel.preflight.parameter_checks import (
@@ -23,7 +22,6 @@ from weft.patterns.model_parallel.preflight.parameter_checks import (
 )
 from weft.patterns.model_parallel.preflight.split_trial import SplitTrial
 from weft.patterns.model_parallel.preflight.trial_model import SplitModelBuilder
-from weft.patterns.model_parallel.sharding.random_skips import check_fixed_blocks
 from weft.patterns.model_parallel.tensor.external_kernels import guard_addresses
 
 #: In this order, because the stages depend on the tensor-parallel plan.
@@ -36,9 +34,6 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
     """Check that the model can be split along each axis of the layout, and add the plans for that to ``facts``."""
     layout = pattern.layout(tried.config.workers)
     blocks = find_blocks(tried.task, tried.model, disjoint=layout.sharded * layout.pipeline > 1)
-    abridgement = Abridgement.of(tried.model)
-    block_bytes = {name: sum(p.nbytes for p in blocks[abridgement.source(name)].parameters()) for name in blocks}
-
     check_optimizer(tried, facts, layout)
     trial = SplitTrial(pattern, layout, tried, blocks, few_examples(tried))
     if layout.pipeline > 1:
@@ -46,7 +41,6 @@ def learn(pattern: SplitPattern, tried: TriedTask, facts: Facts) -> Facts:
 
     # BatchNorm maps any two examples to -1 and 1, which would hide an error from the comparison of the split loss.
     facts = facts.with_findings(few_examples=0 if facts.model.has_batch_norm else trial.few)
-    facts = facts.with_family(ShardingFacts(block_bytes=block_bytes))
     for axis, learn_axis in AXIS_PREFLIGHTS.items():
         if layout.sizes[axis] > 1:
             facts = learn_axis(trial, facts)

@@ -9,6 +9,8 @@ from torch import Tensor
 from torch._C._autograd import _get_sequence_nr
 from torch.distributed.fsdp._common_utils import collect_grad_tensors
 
+from weft.engine.model.autograd_graph import nodes_behind
+
 
 class PassSignature:
     """The events of a forward pass. It keeps only the numbers of autograd's nodes, so that unused ones can be freed."""
@@ -25,17 +27,5 @@ class PassSignature:
         self._events.append((event, numbers))
 
     def digest(self, loss: Tensor) -> int:
-        reached = nodes_behind(loss)
+        reached = {node._sequence_nr() for node in nodes_behind([loss.grad_fn])}
         return hash(tuple((event, not reached.isdisjoint(nodes)) for event, nodes in self._events))
-
-
-def nodes_behind(loss: Tensor) -> set[int]:
-    """Return the sequence numbers of the nodes that the backward pass of ``loss`` will run."""
-    pending: list[Any] = [loss.grad_fn] if loss.grad_fn is not None else []
-    seen = set(pending)
-    while pending:
-        for node, _ in pending.pop().next_functions:
-            if node is not None and node not in seen:
-                seen.add(node)
-                pending.append(node)
-    return {node._sequence_nr() for node in seen}

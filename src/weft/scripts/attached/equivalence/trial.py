@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -20,6 +20,7 @@ from weft.comm.link import all_gather_object
 from weft.data.seeding import key_int
 from weft.engine.checks.divergence import numeric_options
 from weft.engine.inspection.rng_state import generator_state, host_rng_state
+from weft.engine.model.autograd_graph import leaves_behind
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.tolerances import TOLERANCES
 from weft.errors import Incompatible, NotEquivalent, WeftError
@@ -141,7 +142,7 @@ class EquivalenceTrial:
     def before_backward(self, loss: Tensor | None) -> None:
         assert self.model is not None
         prepared = {id(p) for p in self.model.parameters()}
-        for leaf in leaves_of(loss):
+        for leaf in leaves_behind(None if loss is None else loss.grad_fn):
             if id(leaf) not in prepared:
                 self._outside.setdefault(id(leaf), (leaf, set()))[1].add(self.lockstep.batches)
 
@@ -318,18 +319,6 @@ def merged_options(optimizer: Optimizer) -> dict[str, list[Any]]:
         key: [x for group in groups for x in numeric_options({key: group.get(key)})]
         for key in (groups[0] if groups else ())
     }
-
-
-def leaves_of(loss: Tensor | None) -> Iterator[Tensor]:
-    """Yield the tensors that receive a gradient from ``loss``, in an order that is the same on all workers."""
-    left: list[Any] = [None if loss is None else loss.grad_fn]
-    seen = set()
-    while left:
-        if (node := left.pop()) is not None and node not in seen:
-            seen.add(node)
-            left += [each for each, _ in node.next_functions]
-            if hasattr(node, "variable"):
-                yield node.variable
 
 
 def limit_loss_scale() -> None:
