@@ -40,6 +40,7 @@ SHARDING = Feature(
     "Sharding",
     {
         **COLLECTIVES,
+        "torch._C": "DisableTorchFunctionSubclass _current_graph_task_id",
         "torch.distributed.fsdp:FSDPModule": "_get_fsdp_state",
         "torch.distributed.fsdp._common_utils": "collect_grad_tensors replace_grad_tensors",
         "torch.distributed.fsdp:fully_shard": "_is_fsdp_managed_module",

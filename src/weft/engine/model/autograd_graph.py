@@ -1,10 +1,11 @@
-"""Walks the graph that autograd has recorded."""
+"""Inspects the graph that autograd has recorded."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from typing import Any
 
+import torch
 from torch import Tensor
 from torch.autograd.graph import Node
 
@@ -26,3 +27,7 @@ def leaves_behind(*roots: Node | None) -> Iterator[Tensor]:
     for node in nodes_behind(roots):
         if isinstance(leaf := getattr(node, "variable", None), Tensor):
             yield leaf
+
+
+def is_in_backward_pass() -> bool:
+    return torch._C._current_graph_task_id() != -1

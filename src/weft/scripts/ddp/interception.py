@@ -24,6 +24,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 from torch.utils.data import dataloader
 
 from weft.clusters.base import resolve
+from weft.engine.model.autograd_graph import is_in_backward_pass
 from weft.errors import Incompatible
 from weft.internals.ddp import MANUAL_FINALIZATION, UNMODIFIED_SCRIPTS
 from weft.scripts.metrics import capture_framework_logs
@@ -85,10 +86,6 @@ def separate_attempts(attempt: str) -> None:
 def eager(call: Callable[..., Any]) -> Callable[..., Any]:
     """Keep ``torch.compile`` from tracing ``call``. Unlike ``torch.compiler.disable``, this imports nothing yet."""
     return _disable_dynamo(lambda *args, **kwargs: call(*args, **kwargs))
-
-
-def is_in_backward_pass() -> bool:
-    return torch._C._current_graph_task_id() != -1
 
 
 def intercept(process: Process) -> None:

@@ -23,13 +23,14 @@ from torch.utils.hooks import RemovableHandle
 from weft.comm.link import Link, all_gather_object
 from weft.cost import ring_all_reduce_bytes
 from weft.engine.facts import Facts
+from weft.engine.model.autograd_graph import is_in_backward_pass
 from weft.errors import DeadlineExceeded, Incompatible
 from weft.machine.allocator import reuse_memory_between_steps
 from weft.scripts.connection import connect_later, open_model_link
 from weft.scripts.ddp.comm_hooks import AllReduceHook, CommHook
 from weft.scripts.ddp.deferral import POINT_TO_POINT, Deferral, blocking_methods, leaves_of_backward
 from weft.scripts.ddp.example_count import ExampleCounter
-from weft.scripts.ddp.interception import eager, is_in_backward_pass
+from weft.scripts.ddp.interception import eager
 from weft.scripts.ddp.local_models import AveragingCoordinator, LocalModel, Reason
 from weft.scripts.ddp.recovery.recovery import Recovery
 from weft.scripts.ddp.reducer import reduced_parameters

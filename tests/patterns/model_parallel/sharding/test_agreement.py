@@ -8,7 +8,7 @@ import pytest
 import torch
 
 from weft.errors import Mismatch
-from weft.patterns.model_parallel.sharding.agreement import MEETING, Agreement, Request
+from weft.patterns.model_parallel.sharding.agreement import BARRIER, Agreement, Request
 from weft.patterns.model_parallel.sharding.blocks import in_call_order
 
 REQUESTS = [Request(group) for group in range(4)]
@@ -40,7 +40,7 @@ def issue(passes, plan):
         issued = []
         agreement = Agreement(Ballot(rank, votes, barrier, issued), REQUESTS, issued.append, plan)
         for request in passes[rank]:
-            agreement.meet() if request == MEETING else agreement.request(request)
+            agreement.barrier() if request == BARRIER else agreement.request(request)
             issued.append(request)
         return issued, agreement.finish(hash(tuple(passes[rank])))
 
@@ -48,16 +48,16 @@ def issue(passes, plan):
         return list(pool.map(work, range(len(passes))))
 
 
-def random_pass(rng, num_meetings):
-    requests = rng.choices(REQUESTS, k=rng.randrange(7)) + [MEETING] * num_meetings
+def random_pass(rng, num_barriers):
+    requests = rng.choices(REQUESTS, k=rng.randrange(7)) + [BARRIER] * num_barriers
     return rng.sample(requests, len(requests))
 
 
 def test_all_workers_issue_the_same_collectives():
     rng = random.Random(0)
     for _ in range(60):
-        num_meetings = rng.randrange(3)
-        passes = [random_pass(rng, num_meetings) for _ in range(rng.choice([2, 3]))]
+        num_barriers = rng.randrange(3)
+        passes = [random_pass(rng, num_barriers) for _ in range(rng.choice([2, 3]))]
         results = issue(passes, plan=random_pass(rng, rng.randrange(3)))
         assert all(result == results[0] for result in results), passes
         assert results[0][1] == all(each == passes[0] for each in passes)
@@ -72,9 +72,9 @@ def test_a_worker_that_skips_blocks_waits_for_the_other_one():
     assert [each for each in issued if each != "vote"] == REQUESTS
 
 
-def test_a_meeting_that_a_worker_misses_is_an_error():
+def test_a_barrier_that_a_worker_misses_is_an_error():
     with pytest.raises(Mismatch):
-        issue([[MEETING], []], plan=[MEETING])
+        issue([[BARRIER], []], plan=[BARRIER])
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 A worker joins every collective that any worker needs. All workers first follow a common plan, which costs no
 communication. A worker whose next request is not in the plan serves the rest of it, and then calls for a vote. The
-others cannot miss that vote, because they also vote before they leave the pass or meet in another kind of collective.
+others cannot miss that vote, because they also vote before they leave the pass or enter another kind of collective.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ class Request(NamedTuple):
 
 
 #: Stands for a collective in which each worker has to take part by itself, such as ``weft.gather``.
-MEETING = Request(-1)
+BARRIER = Request(-1)
 NUM_SIGNATURES = 2**30
 
 
@@ -35,14 +35,14 @@ class Agreement:
     Args:
         priorities: All possible requests. A vote chooses the first one that a worker has made.
         serve: Joins a collective that this worker does not need.
-        plan: The requests and meetings that the workers are expected to make. A wrong plan only costs time.
+        plan: The requests and barriers that the workers are expected to make. A wrong plan only costs time.
     """
 
     def __init__(
         self, link: Link, priorities: Sequence[Request], serve: Callable[[Request], None], plan: Iterable[Request] = ()
     ) -> None:
         self._link = link
-        self._by_code = [MEETING, *reversed(priorities)]
+        self._by_code = [BARRIER, *reversed(priorities)]
         self._codes = {request: code for code, request in enumerate(self._by_code)}
         self._serve = serve
         self._plan = deque(plan)
@@ -52,12 +52,12 @@ class Agreement:
         if not self._follow_plan(until=wanted):
             self._vote_until(self._codes[wanted])
 
-    def meet(self) -> None:
+    def barrier(self) -> None:
         """Serve the other workers until all of them have called this method."""
         self._follow_plan()
         if self._plan:
             self._plan.popleft()
-        self._vote_until(self._codes[MEETING])
+        self._vote_until(self._codes[BARRIER])
 
     def finish(self, signature: int = 0) -> bool:
         """Serve the other workers until all have finished. Return True if all have passed the same ``signature``."""
@@ -65,8 +65,8 @@ class Agreement:
         return self._vote_until(-1 - signature % NUM_SIGNATURES)
 
     def _follow_plan(self, until: Request | None = None) -> bool:
-        """Serve the plan up to its next meeting. Return True if it stops earlier, because it has reached ``until``."""
-        while self._plan and self._plan[0] != MEETING:
+        """Serve the plan up to its next barrier. Return True if it stops earlier, because it has reached ``until``."""
+        while self._plan and self._plan[0] != BARRIER:
             planned = self._plan.popleft()
             if planned == until:
                 return True
@@ -76,7 +76,7 @@ class Agreement:
     def _vote_until(self, code: int) -> bool:
         """Serve the winners of votes until ``code`` wins, or no requests are left. Return True if all votes were equal.
 
-        Codes are positive for requests, zero for a meeting, and negative for workers that have finished.
+        Codes are positive for requests, zero for a barrier, and negative for workers that have finished.
         """
         while True:
             extremes = torch.tensor([code, -code], dtype=torch.int32, device="cpu")

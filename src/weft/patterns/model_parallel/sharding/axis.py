@@ -82,7 +82,7 @@ class ShardingAxis(Axis):
             self.sharder,
             self.all_peers,
             blocks=[blocks[name] for name in in_call_order(list(blocks), facts.calls)],
-            calls=None if self.ctx.facts.global_batch.is_used else calls,  # they lack the meetings in between
+            calls=None if self.ctx.facts.global_batch.is_used else calls,  # they lack the barriers in between
         )
         if self._originals is not None:
             self.sharder.substitute = LocalGather(self.link, model, self._originals)
@@ -111,7 +111,7 @@ class ShardingAxis(Axis):
         return self.root.loss(lambda: full_tensor(inner(batch)), self._is_training)
 
     def before_batch_collective(self) -> None:
-        self.root.meet()
+        self.root.barrier()
 
     @contextmanager
     def backward(self, is_last: bool, has_examples: bool) -> Iterator[None]:

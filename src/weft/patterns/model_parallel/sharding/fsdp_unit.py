@@ -1,0 +1,168 @@
+"""Hooks one of FSDP's parameter groups, so that it asks the other workers before each of its collectives."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+import torch
+
+from weft.patterns.model_parallel.sharding.agreement import Agreement, Request
+from weft.patterns.model_parallel.sharding.fsdp_hooks import gathered_gradients, is_reduced
+from weft.patterns.model_parallel.sharding.gather_log import GatherLog
+from weft.patterns.model_parallel.sharding.pass_signature import PassSignature
+from weft.patterns.model_parallel.sharding.stand_ins import reduce_zeros, send_shards
+
+
+@dataclass
+class CurrentPass:
+    """The state that all units of a model share."""
+
+    is_forward: bool = False
+    agreement: Agreement | None = None  # None while the workers need the same collectives
+    requests: list[Request] = field(default_factory=list)  # those of the latest forward pass
+    signature: PassSignature | None = None  # set during the forward pass of a loss
+
+    def note(self, event: tuple[int, ...], values: Any = ()) -> None:
+        if self.signature is not None:
+            self.signature.note(event, values)
+
+
+class Unit:
+    """A parameter group. A block, or the root, has one for each dtype of its trained parameters.
+
+    Args:
+        state: FSDP's state of the block.
+    """
+
+    def __init__(self, index: int, state: Any, group: Any, current: CurrentPass, log: GatherLog) -> None:
+        self.index = index
+        self.state = state
+        self.group = group
+        self.gather_request = Request(index)
+        self.reduction_request = Request(index, is_reduction=True)
+        self._current = current
+        self._log = log
+        self._needs_reduction = False
+        self._is_used_outside = False  # it then stays gathered until the backward pass ends
+
+        self._reduce = group.post_backward
+        group.unshard = partial(self._unshard, group.unshard)
+        group.reshard = partial(self._reshard, group.reshard)
+        group.pre_forward = partial(self._pre_forward, group.pre_forward)
+        group.post_forward = partial(self._post_forward, group.post_forward)
+        group.pre_backward = partial(self._pre_backward, group.pre_backward)
+        group.post_backward = self._post_backward
+
+    @property
+    def stays(self) -> bool:
+        """Whether it stays gathered after its forward pass. All workers gather and keep such a unit together."""
+        return not self.group._reshard_after_forward
+
+    @property
+    def is_gathered(self) -> bool:
+        return self.group.is_unsharded or self.group._all_gather_result is not None
+
+    def add_gather_to(self, requests: list[Request]) -> None:
+        if not (self.stays and self.gather_request in requests):
+            requests.append(self.gather_request)
+
+    def gather(self) -> None:
+        with outside_inference_mode():
+            self.group.unshard()
+            self.group.wait_for_unshard()
+
+    def release(self) -> None:
+        if not self.stays:
+            self.group.reshard()
+
+    def keep_gathered(self) -> None:
+        """Gather the parameters for a use outside their block, and keep them until the pass ends."""
+        if not self._is_used_outside:
+            self._current.note((self.index,))
+            self._is_used_outside = True
+            self.gather()
+        self._needs_reduction = True
+
+    def end_backward(self) -> None:
+        """Reduce the gradients, unless the backward pass has already done so."""
+        self._is_used_outside = False
+        self._post_backward()
+
+    def skip_backward(self) -> None:
+        self._needs_reduction = False
+        if self._is_used_outside:
+            self._is_used_outside = False
+            self.release()
+
+    def serve(self, request: Request) -> None:
+        """Join a collective that only other workers need."""
+        group = self.group
+        with outside_inference_mode():
+            if request.is_reduction:
+                training_state = self.state._training_state
+                self._log.note_reduction(self.index)
+                reduce_zeros(group, self._reduce)
+                self.state._training_state = training_state
+            elif not (self._current.is_forward and self.stays):
+                send_shards(group)
+            elif not self.is_gathered:
+                type(group).unshard(group)
+                type(group).wait_for_unshard(group)
+
+    # Hooks
+
+    def _unshard(self, unshard: Callable[..., None], *args: Any) -> None:
+        current = self._current
+        if current.is_forward and (self.stays or not self.is_gathered):
+            self.add_gather_to(current.requests)
+        if current.agreement is not None and not self.is_gathered:
+            current.agreement.request(self.gather_request)
+        unshard(*args)
+
+    def _reshard(self, reshard: Callable[[], None]) -> None:
+        if not self._is_used_outside:
+            reshard()
+
+    def _pre_forward(self, pre_forward: Callable[..., Any], *args: Any) -> Any:
+        with outside_inference_mode():
+            inputs = pre_forward(*args)
+        self._needs_reduction |= torch.is_grad_enabled()
+        self._current.note((self.index, torch.is_grad_enabled()), inputs)
+        return inputs
+
+    def _post_forward(self, post_forward: Callable[..., Any], *args: Any) -> Any:
+        output = post_forward(*args)
+        self._current.note((self.index,), output)
+        return output
+
+    def _pre_backward(self, pre_backward: Callable[[bool], None], default_prefetch: bool) -> None:
+        self._needs_reduction = True
+        pre_backward(default_prefetch and self._current.agreement is None)  # a prefetch would win the vote too early
+
+    def _post_backward(self, *unused: Any) -> None:
+        if self._is_used_outside:
+            return
+        # FSDP would reduce any block that this worker has ever gathered, which differs between workers.
+        if not (self._needs_reduction or gathered_gradients(self.group.fsdp_params)):
+            self.group.reshard()
+            return
+        self._needs_reduction = False
+        if any(map(is_reduced, self.group.fsdp_params)):
+            if self._current.agreement is not None:
+                self._current.agreement.request(self.reduction_request)
+            self._log.note_reduction(self.index)
+        self._reduce()
+
+
+@contextmanager
+def outside_inference_mode() -> Iterator[None]:
+    """Provide the context for a gather. FSDP keeps its buffers, and training cannot use inference tensors."""
+    if not torch.is_inference_mode_enabled():
+        yield
+        return
+    with torch.inference_mode(False), torch.no_grad():
+        yield
