@@ -424,6 +424,18 @@ class Generating(Plain):
         return F.cross_entropy(model(tokens).flatten(0, 1), prompts.roll(1, dims=1).flatten())
 
 
+class InPlaceBlock(Block):
+    """Changes its input, which is the view that the previous block has returned."""
+
+    def forward(self, x):
+        return super().forward(x.mul_(0.9)).view(x.shape)
+
+
+class InPlace(Plain):
+    def build(self):
+        return Net(InPlaceBlock)
+
+
 class ScaledBlock(Block):
     def __init__(self) -> None:
         super().__init__()
@@ -954,6 +966,7 @@ MODELS = [
     ),
     Model("reads_weights", ReadsWeights, only=SHARDED_OR_WHOLE, never=("to_pipeline",)),
     Model("generating", Generating, only=SHARDED_OR_WHOLE, never=("to_pipeline",)),
+    Model("in_place", InPlace, only=SHARDED_OR_WHOLE, never=("to_pipeline", "recompute")),
     Model("scalars", WithScalars),
     Model("mixed_dtypes", MixedDtypes, only=SHARDED_OR_WHOLE, error=0.05),
     Model(  # docs/pipeline.md#schedules

@@ -63,6 +63,7 @@ FULL = [
     "gather_own_rows,sharded,clip",
     "reads_weights,sharded,adam,recompute,kill",
     "generating,sharded_hosts,workers3,accumulate3,kill",
+    "in_place,sharded,workers3,accumulate3,kill",
     "scalars,mesh_sharded,adam,clip,kill",
     "mixed_dtypes,sharded,adam,clip,kill",
     "sync_batch_norm,recompute",

@@ -306,6 +306,51 @@ def test_a_recipe_equals_a_plain_loop(tmp_path, capfd, task, pattern, workers, h
     assert "returned a view" not in "".join(capfd.readouterr())
 
 
+class ChangesLater(Recipe):
+    """Its blocks run in the preflight, but break FSDP's assumptions only for later examples."""
+
+    def __init__(self, change, is_middle_a_block=True):
+        super().__init__()
+        self.change = change
+        self.is_middle_a_block = is_middle_a_block
+
+    def model(self):
+        class Changing(Block):
+            def forward(self, x, change=None):
+                x = super().forward(x.mul_(0.5) if change == "input" else x)
+                self.penalty = self.up(x).square().mean() if change == "stored" else 0.0
+                return x.view(-1, WIDTH) if change == "view" else x
+
+        return Net(Changing)
+
+    def blocks(self, model):
+        return list(model.layers if self.is_middle_a_block else model.layers[::2])
+
+    def loss(self, model, batch):
+        x, y = batch
+        first, middle, last = model.layers
+        change = self.change if (x[:, 2] > 1.7).any() else None
+        hidden = middle(first(model.first(x)), change)
+        if change == "view":
+            hidden.mul_(0.5)
+        return F.mse_loss(model.head(last(hidden)), y) + middle.penalty
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("change", ["input", "view", "stored"])
+def test_a_block_that_changes_after_the_preflight_gets_remedies_that_work(tmp_path, change):
+    def train(task, pattern, name):
+        weft.run(task, pattern, workers=2, **JOB, dtype="float64", restarts=0, run_dir=tmp_path / name)
+        return final_parameters(tmp_path / name)
+
+    with pytest.raises(weft.errors.WeftError, match=r"in the preflight.*blocks\(model\)") as caught:
+        train(ChangesLater(change), Sharded(), "failed")
+    expected = train(ChangesLater(change), "allreduce", "unsharded")
+    assert distance(train(ChangesLater(change, is_middle_a_block=False), Sharded(), "blocks"), expected) <= 1e-9
+    if "reshard=false" in str(caught.value):
+        assert distance(train(ChangesLater(change), Sharded(reshard=False), "reshard"), expected) <= 1e-9
+
+
 @pytest.mark.multiprocess
 def test_the_bits_do_not_depend_on_what_the_workers_have_planned(tmp_path):
     """A restart forgets the plan and the order of prefetching. The sums of three workers depend on their grouping."""

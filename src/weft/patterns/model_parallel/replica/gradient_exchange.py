@@ -23,7 +23,7 @@ from weft.patterns.model_parallel.layout import PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.replica.optimizer_step import gradient_norm
 from weft.patterns.model_parallel.replica.replica import SplitReplica
-from weft.patterns.model_parallel.sharding.gather_log import explain_mismatch
+from weft.patterns.model_parallel.sharding.hints import explain_errors
 from weft.resilience.checkpoint import materialize
 from weft.utils.manual_pages import with_page
 
@@ -124,7 +124,7 @@ class SplitMean(GradientAllReduce):
         # The terms of the workers that shard one replica cancel if their hashes are equal.
         factor = 1 if replica.mesh_position.place[SHARDED] else 1 - layout.sharded
         order = torch.tensor([factor * sum(axis.gather_order for axis in replica.axes)], dtype=torch.float64)
-        with explain_mismatch(layout):
+        with explain_errors(layout):
             self.link.all_reduce_on_stream([*beside, order])
             if order.item():
                 raise Mismatch(f"They have gathered or reduced different blocks in step {replica.step + 1}.")

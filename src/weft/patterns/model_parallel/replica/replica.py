@@ -45,7 +45,7 @@ from weft.patterns.model_parallel.replica.sliced_state import SlicedState, Split
 from weft.patterns.model_parallel.replica.task_hooks import SplitTaskHooks
 from weft.patterns.model_parallel.replica.unsplit_pass import block_by_block
 from weft.patterns.model_parallel.replica.validation import SplitValidation
-from weft.patterns.model_parallel.sharding.gather_log import explain_mismatch
+from weft.patterns.model_parallel.sharding.hints import explain_errors
 
 if TYPE_CHECKING:
     from weft.engine.context import Context
@@ -83,7 +83,7 @@ class SplitReplica(Replica):
         accumulate = pattern.workload.stage_microbatches(ctx.facts) or options.accumulate
 
         # Build the model and the optimizer. If that fails, close the process groups and channels that were opened.
-        with ExitStack() as on_error, explain_mismatch(self.layout):
+        with ExitStack() as on_error, explain_errors(self.layout):
             on_error.callback(self.cleanup.close)
             super().__init__(
                 ctx,
@@ -235,7 +235,7 @@ class SplitReplica(Replica):
         self.optimizer_shards.clear_gradients()
         for axis in self.axes:
             axis.begin_step()
-        with explain_mismatch(self.layout), self.passes.step_context():
+        with explain_errors(self.layout), self.passes.step_context():
             update = super().gradients()
 
         wait_s = sum(axis.waited_s for axis in self.axes) - wait_before

@@ -1,0 +1,45 @@
+"""Adds the likely cause and a remedy to the errors that only a sharded model raises."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from weft.errors import Incompatible, Mismatch
+from weft.patterns.model_parallel.layout import MeshLayout
+from weft.utils.manual_pages import with_page
+
+SAME_BLOCKS = (
+    "The workers have called the same blocks, but need different collectives for their gradients. That happens if "
+    "only some workers leave a parameter frozen when the loss returns. Freeze it on all workers, or use detach() "
+    "instead"
+)
+#: By torch's message. Weft prepares a block for these cases only if the preflight has seen them.
+UNSEEN_PATHS = {
+    r"storage of size 0|data is not allocated yet": (
+        "The backward pass needs a block's parameters before a gradient has reached its output, which did not happen "
+        "in the preflight. The block may store an auxiliary loss, or return a view that is then changed in place. "
+        "Leave it out of the task's blocks(model), or pass -o reshard=false."
+    ),
+    r"RegisterPostBackwardFunction\w* is a view": (
+        "A block changes its input in place, which it did not do in the preflight. Use an out-of-place operation "
+        "there, or leave the block out of the task's blocks(model)."
+    ),
+}
+
+
+@contextmanager
+def explain_errors(layout: MeshLayout) -> Iterator[None]:
+    if layout.sharded == 1:
+        yield
+        return
+    try:
+        yield
+    except Mismatch as error:
+        raise Mismatch(f"{SAME_BLOCKS}. Details: {error.message}", error.ranks) from error
+    except RuntimeError as error:
+        for message, hint in UNSEEN_PATHS.items():
+            if re.search(message, str(error)):
+                raise Incompatible(with_page(hint, "sharded")) from error
+        raise
