@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from weft.engine.attributes.attribute_state import Location
-from weft.engine.inspection.fingerprints import LARGE, fingerprint
+from weft.engine.inspection.fingerprints import LARGE, fingerprint, is_freed
 from weft.engine.inspection.object_parts import assign, children_of, hooks_of, refill, remove_child, set_child
 from weft.engine.inspection.references import reference_identity, references_of
 from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_host_rng, set_generator_state
@@ -198,7 +198,7 @@ def writable_part(value: Any) -> Any:
     """Return the memory that holds a tensor's or an array's values in this process, or None if it cannot be written."""
     if isinstance(value, np.ndarray):
         return value if value.flags.writeable and value.dtype.kind in "biufc" else None
-    if value.grad_fn is not None or value.is_inference():
+    if value.grad_fn is not None or value.is_inference() or is_freed(value):
         return None
     tensor = value.data  # writes to it do not count as writes of the task
     if hasattr(tensor, "to_local"):
@@ -216,5 +216,5 @@ def restore_values(array: Any, values: Any) -> None:
     if isinstance(array, np.ndarray):
         if not np.array_equal(array, values, equal_nan=True):
             array[...] = values
-    elif fingerprint(array) != fingerprint(values):  # other processes may be reading it
+    elif not is_freed(array) and fingerprint(array) != fingerprint(values):  # other processes may be reading it
         array.copy_(values)

@@ -54,9 +54,9 @@ SHARDING = Feature(
         "_reshard_after_forward _sharded_state _training_state all_reduce_grads comm_ctx fsdp_params is_unsharded "
         "post_backward post_forward pre_backward pre_forward reshard reshard_after_backward unshard wait_for_unshard",
         f"{FSDP}._fsdp_collectives:AllGatherResult": "all_gather_output all_gather_work",
-        f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups _post_forward _post_forward_hook_handle _pre_forward "
-        "_pre_forward_hook_handle _register_root_post_backward_final_callback _states_to_backward_prefetch "
-        "_training_state",
+        f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups _post_forward _post_forward_hook_handle _pre_backward "
+        "_pre_forward _pre_forward_hook_handle _register_root_post_backward_final_callback "
+        "_states_to_backward_prefetch _training_state",
         f"{FSDP}._fsdp_common": "TrainingState",
         "torch.nn.utils.clip_grad": "_get_total_norm",
     },

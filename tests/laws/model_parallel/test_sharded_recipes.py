@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -190,13 +191,51 @@ class StoresLoss(Recipe):
         class Storing(Block):
             def forward(self, x):
                 x = super().forward(x)
-                self.penalty = self.up(x).square().mean()
+                self.penalty = self.up(x).square().mean(1)
                 return x
 
         return Net(Storing)
 
     def loss(self, model, batch):
-        return super().loss(model, batch) + 0.1 * model.layers[2].penalty
+        return super().loss(model, batch) + 0.1 * model.layers[2].penalty.mean()
+
+
+class StoresLossForSome(StoresLoss):
+    """Only some workers use the stored losses, and the last block's output is never used."""
+
+    def loss(self, model, batch):
+        x, y = batch
+        hidden = run_all(model.layers[:2], model.first(x))
+        model.layers[2](hidden)
+        rows = x[:, 2] > 1.2
+        penalties = sum(layer.penalty[rows].sum() for layer in model.layers) if rows.any() else 0.0
+        return F.mse_loss(model.head(hidden), y) + 0.1 * penalties / len(x)
+
+
+class ReturnsObject(Recipe):
+    def model(self):
+        class Wrapping(Block):
+            def forward(self, x):
+                return SimpleNamespace(hidden=super().forward(x.hidden))
+
+        return Net(Wrapping)
+
+    def loss(self, model, batch):
+        x, y = batch
+        return F.mse_loss(model.head(run_all(model.layers, SimpleNamespace(hidden=model.first(x))).hidden), y)
+
+
+class KeepsView(Recipe):
+    def model(self):
+        class Keeping(Block):
+            def forward(self, x):
+                self.row = self.up.weight[0]
+                return super().forward(x)
+
+        return Net(Keeping)
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) + 0.1 * model.layers[1].row.square().sum()
 
 
 class SharesWithRoot(Recipe):
@@ -293,6 +332,10 @@ def case(task, pattern=None, workers=2, tier="full", hosts=False, variant=""):
         case(ChangesViews),
         case(ChangesViewsLater),
         case(StoresLoss),
+        case(StoresLossForSome),
+        case(StoresLossForSome, Sharded(accumulate=2), 3, hosts=True, variant="hosts"),
+        case(ReturnsObject),
+        case(KeepsView),
         case(SharesWithRoot),
         case(Contrastive, Sharded(replicas=2), 4),
         case(Freezes),
@@ -319,6 +362,7 @@ class ChangesLater(Recipe):
             def forward(self, x, change=None):
                 x = super().forward(x.mul_(0.5) if change == "input" else x)
                 self.penalty = self.up(x).square().mean() if change == "stored" else 0.0
+                self.row = self.up.weight[0]
                 return x.view(-1, WIDTH) if change == "view" else x
 
         return Net(Changing)
@@ -333,11 +377,21 @@ class ChangesLater(Recipe):
         hidden = middle(first(model.first(x)), change)
         if change == "view":
             hidden.mul_(0.5)
+        if change == "row":
+            hidden = hidden @ middle.row.expand(WIDTH, WIDTH)
         return F.mse_loss(model.head(last(hidden)), y) + middle.penalty
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("change", ["input", "view", "stored"])
+@pytest.mark.parametrize("change", ["view", "stored"])
+def test_the_backward_pass_may_enter_a_block_elsewhere_after_the_preflight(tmp_path, change):
+    weft.run(ChangesLater(change), "sharded", workers=2, **JOB, dtype="float64", restarts=0, run_dir=tmp_path / "one")
+    weft.run(ChangesLater(change), "allreduce", workers=2, **JOB, dtype="float64", run_dir=tmp_path / "other")
+    assert distance(final_parameters(tmp_path / "one"), final_parameters(tmp_path / "other")) <= 1e-9
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("change", ["input", "row"])
 def test_a_block_that_changes_after_the_preflight_gets_remedies_that_work(tmp_path, change):
     def train(task, pattern, name):
         weft.run(task, pattern, workers=2, **JOB, dtype="float64", restarts=0, run_dir=tmp_path / name)
@@ -392,7 +446,8 @@ def test_a_block_may_train_parameters_of_several_dtypes(tmp_path):
         (Penalty, [f"layers.{k}.up.weight" for k in range(3)], []),
         (SharesWithRoot, ["first.bias"], []),
         (ChangesViews, [], ["layers.0", "layers.1", "layers.2"]),
-        (StoresLoss, [f"layers.2.{name}" for name, _ in Block().named_parameters()], []),
+        (StoresLoss, [], []),
+        (KeepsView, ["layers.1.up.weight"], []),
     ],
 )
 def test_only_what_the_loss_needs_leaves_its_block(task, used_outside, changed_in_place):

@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.utils.data import Sampler
 
-from weft.engine.inspection.fingerprints import SAMPLES, checksum, is_flat, sampled, short_digest
+from weft.engine.inspection.fingerprints import SAMPLES, checksum, is_flat, is_freed, sampled, short_digest
 from weft.engine.inspection.object_parts import COLLECTIONS, PLAIN, children_of, has_state_dict
 from weft.engine.inspection.rng_state import GENERATORS, generator_state
 from weft.engine.inspection.traversal import MAX_ITEMS, Limits, Node, Traversal, is_opaque
@@ -87,7 +87,7 @@ class Digests:
         if isinstance(value, Tensor):
             # A module computes such a tensor again in each forward pass, as it does a pruned weight.
             is_derived = value.grad_fn is not None and isinstance(node.holder, nn.Module)
-            return UNKNOWN if is_derived else digest_of_tensor(value)
+            return UNKNOWN if is_derived or is_freed(value) else digest_of_tensor(value)
         if isinstance(value, np.ndarray):
             values = sampled(value).ravel()
             return short_digest([value.shape, values[:: 1 + len(values) // SAMPLES]])

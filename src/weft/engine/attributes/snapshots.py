@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from weft.engine.inspection.fingerprints import fingerprint
+from weft.engine.inspection.fingerprints import fingerprint, is_freed
 from weft.engine.inspection.object_parts import COLLECTIONS, PLAIN, children_of, has_state_dict
 from weft.engine.inspection.rng_state import GENERATORS, generator_state
 from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, MAX_ITEMS, Node, Traversal, children, is_opaque
@@ -126,7 +126,7 @@ def _of_atom(value: Any) -> ValueSnapshot:
         return ValueSnapshot(kind, repr(value) if kind is float else value)
     if isinstance(value, Tensor):
         # A tensor in an autograd graph belongs to a single step.
-        if value.grad_fn is not None or value.is_meta or value.is_nested or value.is_quantized:
+        if value.grad_fn is not None or value.is_meta or value.is_nested or value.is_quantized or is_freed(value):
             return ValueSnapshot(NO_STATE)
         kind = Tensor
     elif value.dtype.kind not in "biufc":

@@ -46,6 +46,8 @@ def fingerprint(value: Any, *, quick: bool = False, default: Callable[[Any], Any
 
     def summarize(part: Any) -> Any:
         if isinstance(part, Tensor):
+            if is_freed(part):
+                return tuple(part.shape), part.dtype
             dense = part.detach().to_dense()
             is_sampled = quick and dense.nbytes > LARGE
             version = part._version if is_sampled and not part.is_inference() else 0
@@ -89,6 +91,12 @@ def pickled_parts(value: Any) -> Any:
     reduce = copyreg.dispatch_table.get(type(value))
     parts: Any = reduce(value) if reduce else value.__reduce_ex__(4)
     return [list(part) if isinstance(part, Iterator) else part for part in parts]
+
+
+def is_freed(tensor: Tensor) -> bool:
+    """Return True for a view of memory that FSDP has freed. Reading it would crash the process."""
+    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+    return is_plain and torch._C._has_storage(tensor) and tensor.numel() > 0 and not tensor.untyped_storage().nbytes()
 
 
 def checksum(tensor: Tensor) -> int:

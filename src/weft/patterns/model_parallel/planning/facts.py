@@ -18,7 +18,7 @@ class ShardingFacts(FamilyFacts, frozen=True, kw_only=True):
     is_small: bool = False  # the model is gathered at once because of its size, so block_bytes is empty
     calls: list[str] = []  # the blocks that the loss has called in the preflight, in order and with repetitions
     used_outside: list[str] = []  # the blocks' parameters that are gathered with those outside any block
-    changed_in_place: list[str] = []  # the blocks that change an input, or return a view that is then changed
+    changed_in_place: list[str] = []  # the blocks that change an input
     gathered_in_half: list[str] = []  # the float32 parameters that are gathered in gather_dtype
     gather_dtype: str = "bfloat16"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch._C._autograd import _get_sequence_nr
 from torch.distributed.fsdp._common_utils import collect_grad_tensors
 from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -18,7 +19,6 @@ from torch.utils._pytree import tree_leaves
 from weft.engine.model.precision import without_compilation
 from weft.engine.side_effects import preserve_gradients
 from weft.patterns.model_parallel.dtensors import is_safe_when_sharded
-from weft.patterns.model_parallel.sharding.in_place_changes import copy_views
 
 
 @dataclass
@@ -29,9 +29,7 @@ class BlockUsage:
         calls: The blocks that were called, in order.
         used_outside: The parameters that were used outside their block, or that a module outside it shares.
         changing_inputs: The blocks that have changed an input in place.
-        exposed: The blocks whose parameters are needed after their forward pass, but before a gradient reaches their
-            output. That happens if a block returns a custom object, a view of a parameter, or a view that is then
-            modified in place, or if it stores a result elsewhere.
+        exposed: The parameters whose memory is read while their block is not gathered, for example through a view.
     """
 
     calls: list[str] = field(default_factory=list)
@@ -41,47 +39,39 @@ class BlockUsage:
 
 
 def trace_usage(
-    model: nn.Module,
-    blocks: Mapping[str, nn.Module],
-    loss: Callable[[], Tensor],
-    reshards: bool,
-    copied_outputs: Collection[str] = (),
-    used_outside: Collection[str] = (),
+    model: nn.Module, blocks: Mapping[str, nn.Module], loss: Callable[[], Tensor], reshards: bool
 ) -> BlockUsage:
     """Run ``loss`` on the unsplit ``model``.
 
     Args:
         reshards: Whether blocks are freed after their forward pass.
-        copied_outputs: The blocks whose output is copied if it is a view.
-        used_outside: The parameters that are already known to be used outside their block.
     """
-    tracer = UsageTracer(model, blocks, reshards, used_outside)
+    tracer = UsageTracer(model, blocks, reshards)
     with ExitStack() as hooks, preserve_gradients(model.parameters()), without_compilation():
         for name, block in blocks.items():
             hooks.enter_context(
                 block.register_forward_pre_hook(partial(tracer.enter, name), prepend=True, with_kwargs=True)
             )
-            if name in copied_outputs:
-                hooks.enter_context(block.register_forward_hook(copy_views, prepend=True))
             hooks.enter_context(block.register_forward_hook(partial(tracer.leave, name), always_call=True))
         with tracer.forward():
             result = loss()
         if reshards and result.requires_grad:
             with tracer.backward():
                 result.backward()
+    tracer.usage.exposed -= tracer.usage.used_outside
     return tracer.usage
 
 
 class UsageTracer:
     """Follows which blocks FSDP would have gathered."""
 
-    def __init__(
-        self, model: nn.Module, blocks: Mapping[str, nn.Module], reshards: bool, used_outside: Collection[str]
-    ) -> None:
+    def __init__(self, model: nn.Module, blocks: Mapping[str, nn.Module], reshards: bool) -> None:
         self.reshards = reshards
-        self.usage = BlockUsage(used_outside=set(used_outside))
+        self.usage = BlockUsage()
         self.gathered: set[str] = set()
         self.versions: dict[str, list[tuple[Tensor, int]]] = {}  # the inputs of the running blocks
+        self.first_nodes: dict[str, int] = {}  # the sequence number at which each running block has started
+        self.block_of_node: dict[int, str] = {}
         self.is_backward = False
 
         # A block gathers the parameters that belong to no module outside of it.
@@ -97,6 +87,7 @@ class UsageTracer:
 
     def enter(self, name: str, block: nn.Module, *inputs: Any) -> None:
         self.gathered.add(name)
+        self.first_nodes[name] = _get_sequence_nr()
         self.versions[name] = [(tensor, tensor._version) for tensor in collect_grad_tensors(inputs)]
         if not self.is_backward:
             self.usage.calls.append(name)
@@ -108,9 +99,7 @@ class UsageTracer:
             return
         self.gathered.discard(name)
         self._note_reads(output)
-        for tensor in collect_grad_tensors(output):
-            if not tensor.is_leaf:
-                tensor.register_hook(lambda _: self.gathered.add(name))
+        self.block_of_node |= dict.fromkeys(range(self.first_nodes[name], _get_sequence_nr()), name)
 
     def forward(self) -> TorchFunctionMode:
         tracer = self
@@ -130,6 +119,9 @@ class UsageTracer:
 
         class Reads(TorchDispatchMode):
             def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+                node = torch._C._current_autograd_node()
+                if node is not None and (block := tracer.block_of_node.get(node._sequence_nr())):
+                    tracer.gathered.add(block)
                 tracer._note_reads((args, kwargs))
                 return func(*args, **(kwargs or {}))
 
@@ -141,8 +133,8 @@ class UsageTracer:
         with torch._C.DisableTorchFunction():
             storages = [storage_of(value) for value in tree_leaves(values) if type(value) in (Tensor, nn.Parameter)]
         for name, block in filter(None, map(self.by_storage.get, storages)):
-            if block not in self.gathered and name not in self.usage.used_outside:
-                self.usage.exposed.add(block)
+            if block not in self.gathered:
+                self.usage.exposed.add(name)
 
 
 def storage_of(tensor: Tensor) -> int:

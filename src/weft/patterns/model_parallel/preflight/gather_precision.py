@@ -87,6 +87,5 @@ def with_half_gathers(
 def check_backward(model: nn.Module, sharding: ShardingFacts, loss: Callable[[], Tensor]) -> None:
     """Raise ValueError if the backward pass would need a block before FSDP has gathered it again."""
     blocks = {name: model.get_submodule(name) for name in sharding.block_bytes}
-    usage = trace_usage(model, blocks, loss, True, sharding.changed_in_place, sharding.used_outside)
-    if usage.exposed:
-        raise ValueError(f"the backward pass would need block {min(usage.exposed)!r} too early")
+    if exposed := trace_usage(model, blocks, loss, reshards=True).exposed.difference(sharding.used_outside):
+        raise ValueError(f"the backward pass would need parameter {min(exposed)!r} too early")

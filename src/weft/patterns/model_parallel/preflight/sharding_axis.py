@@ -39,16 +39,11 @@ def plan_gathers(trial: SplitTrial, facts: Facts, loss: Callable[[], Tensor]) ->
     """Decide which parameters each block gathers. All others stay gathered while ``loss`` and its backward pass run."""
     model = trial.tried.model
     abridgement = Abridgement.of(model)
-    trace = partial(trace_usage, model, trial.blocks, loss, trial.pattern.reshard_after_forward)
-    usage = trace()
-
-    # Copying a block's output is much cheaper than keeping the block gathered, so try that first.
-    suspects = usage.exposed
-    exposed = trace(suspects, usage.used_outside).exposed if suspects else set()
-    exposed_params = {p for name in abridgement.extend(exposed) for p in trial.blocks[name].parameters()}
+    usage = trace_usage(model, trial.blocks, loss, trial.pattern.reshard_after_forward)
+    needed = usage.used_outside.union(abridgement.extend(usage.exposed))
     sharded = {p.name for p in facts.model.params if p.shape and not p.sparse}
     names = {p: name for name, p in model.named_parameters() if name in sharded}
-    outside = {p for p, name in names.items() if name in usage.used_outside or p in exposed_params}
+    outside = {p for p, name in names.items() if name in needed}
 
     full_size = abridgement.full_size(model.named_parameters())
     block_bytes = {}
@@ -59,5 +54,5 @@ def plan_gathers(trial: SplitTrial, facts: Facts, loss: Callable[[], Tensor]) ->
         block_bytes=block_bytes,
         calls=[name for name in usage.calls if name in block_bytes],
         used_outside=[name for p, name in names.items() if p in outside],
-        changed_in_place=[name for name in block_bytes if abridgement.source(name) in suspects | usage.changing_inputs],
+        changed_in_place=[name for name in block_bytes if abridgement.source(name) in usage.changing_inputs],
     )

@@ -26,8 +26,6 @@ from weft.patterns.model_parallel.sharding.fsdp_overlap import Overlap
 from weft.patterns.model_parallel.sharding.fsdp_root import FSDPRoot
 from weft.patterns.model_parallel.sharding.in_place_changes import (
     allow_in_place_changes,
-    copy_views,
-    ignore_view_warning,
 )
 from weft.patterns.model_parallel.sharding.local_gather import LocalGather
 from weft.patterns.model_parallel.sharding.replicated_parameters import ReplicatedParameters
@@ -73,10 +71,6 @@ class ShardingAxis(Axis):
         for name, block in blocks.items():
             if name in facts.changed_in_place or type(block) not in checked_classes:
                 allow_in_place_changes(block)
-            elif name not in facts.calls:
-                block.register_forward_hook(copy_views, prepend=True)
-        for module in (model, *calls):
-            ignore_view_warning(module)
         self.root = FSDPRoot(
             model,
             self.sharder,

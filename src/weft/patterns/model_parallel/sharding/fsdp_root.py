@@ -8,6 +8,7 @@ plan thus never affects which gradients are summed together, and the result does
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import takewhile
@@ -18,8 +19,9 @@ from torch.autograd import Variable
 from torch.distributed.fsdp import FSDPModule
 
 from weft.comm.link import Link, SoloLink
-from weft.engine.model.autograd_graph import is_in_backward_pass
+from weft.engine.model.autograd_graph import is_in_backward_pass, nodes_behind
 from weft.patterns.model_parallel.sharding.agreement import BARRIER, Agreement, Request
+from weft.patterns.model_parallel.sharding.backward_entries import hook_entries
 from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder
 from weft.patterns.model_parallel.sharding.fsdp_unit import CurrentPass, Unit
 from weft.patterns.model_parallel.sharding.outside_uses import OutsideUses
@@ -74,12 +76,12 @@ class FSDPRoot:
     def loss(self, compute: Callable[[], Tensor], is_training: bool) -> Tensor:
         """Return ``compute()``. In training, the backward pass of the result must follow."""
         signature = self._current.signature = PassSignature()
+        self._current.calls = []
         with self._forward(self._plan if is_training else self._first_plan) as agreement:
             with self._uses_in_loss.watching():
                 loss = compute()
-            signature.note((hash(tuple(self._current.requests)),))
-            is_compared = is_training and self.link.world > 1
-            is_uniform = agreement.finish(signature.digest(loss) if is_compared else 0)
+            has_blocks = len(self.units) > len(self._root_units)
+            is_uniform = agreement.finish(self._prepare_backward(loss, signature) if is_training and has_blocks else 0)
 
         if not is_training:
             self._skip_backward()
@@ -116,6 +118,12 @@ class FSDPRoot:
             self.state._post_forward(self.model, (), None)
             current.agreement = current.signature = None
             current.is_forward = False
+
+    def _prepare_backward(self, loss: Tensor, signature: PassSignature) -> int:
+        """Return a hash that is equal on the workers whose backward passes will need the same collectives."""
+        reached = {node._sequence_nr(): node for node in nodes_behind([loss.grad_fn])}
+        is_entered = hook_entries(self._current.calls, reached)
+        return hash((tuple(self._current.requests), is_entered, signature.digest(reached.keys())))
 
     def _update_plan(self, is_uniform: bool) -> None:
         """Plan the requests that all workers have made in both of the last two passes."""
@@ -196,6 +204,8 @@ class FSDPRoot:
         state._post_forward_hook_handle.remove()
         self.model.register_forward_pre_hook(before, prepend=True, with_kwargs=True)
         self.model.register_forward_hook(after)
+
+        warnings.filterwarnings("ignore", "FSDP2-wrapped module .* returned a view")  # see backward_entries
 
         # With this flag, transformers adds collectives that need the same calls of generate on every worker.
         for module in self.model.modules():

@@ -9,11 +9,13 @@ from functools import partial
 from typing import Any
 
 import torch
+from torch._C._autograd import _get_sequence_nr
 
 from weft.patterns.model_parallel.sharding.agreement import Agreement, Request
+from weft.patterns.model_parallel.sharding.backward_entries import BlockCall
 from weft.patterns.model_parallel.sharding.fsdp_hooks import gathered_gradients, is_reduced
 from weft.patterns.model_parallel.sharding.gather_log import GatherLog
-from weft.patterns.model_parallel.sharding.pass_signature import PassSignature
+from weft.patterns.model_parallel.sharding.pass_signature import PassSignature, node_numbers
 from weft.patterns.model_parallel.sharding.stand_ins import reduce_zeros, send_shards
 
 
@@ -25,6 +27,7 @@ class CurrentPass:
     agreement: Agreement | None = None  # None while the workers need the same collectives
     requests: list[Request] = field(default_factory=list)  # those of the latest forward pass
     signature: PassSignature | None = None  # set during the forward pass of a loss
+    calls: list[BlockCall] = field(default_factory=list)  # those that the signature covers
 
     def note(self, event: tuple[int, ...], values: Any = ()) -> None:
         if self.signature is not None:
@@ -46,6 +49,7 @@ class Unit:
         self.reduction_request = Request(index, is_reduction=True)
         self._current = current
         self._log = log
+        self._first_node = 0  # of the running forward pass
         self._needs_reduction = False
         self._is_used_outside = False  # it then stays gathered until the backward pass ends
 
@@ -132,12 +136,19 @@ class Unit:
             inputs = pre_forward(*args)
         self._needs_reduction |= torch.is_grad_enabled()
         self._current.note((self.index, torch.is_grad_enabled()), inputs)
+        self._first_node = _get_sequence_nr()
         return inputs
 
     def _post_forward(self, post_forward: Callable[..., Any], *args: Any) -> Any:
+        created = range(self._first_node, _get_sequence_nr())
         output = post_forward(*args)
         self._current.note((self.index,), output)
+        if created and self._current.signature is not None:
+            self._current.calls.append(BlockCall(created, node_numbers(output), self._enter_backward))
         return output
+
+    def _enter_backward(self, gradients: Any) -> None:
+        self.state._pre_backward(None)
 
     def _pre_backward(self, pre_backward: Callable[[bool], None], default_prefetch: bool) -> None:
         self._needs_reduction = True

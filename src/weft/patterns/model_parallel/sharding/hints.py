@@ -18,9 +18,8 @@ SAME_BLOCKS = (
 #: By torch's message. Weft prepares a block for these cases only if the preflight has seen them.
 UNSEEN_PATHS = {
     r"storage of size 0|data is not allocated yet": (
-        "The backward pass needs a block's parameters before a gradient has reached its output, which did not happen "
-        "in the preflight. The block may store an auxiliary loss, or return a view that is then changed in place. "
-        "Leave it out of the task's blocks(model), or pass -o reshard=false."
+        "A view of a block's parameter is used after that block has been freed, which did not happen in the preflight. "
+        "Clone the view inside the block, leave the block out of the task's blocks(model), or pass -o reshard=false."
     ),
     r"RegisterPostBackwardFunction\w* is a view": (
         "A block changes its input in place, which it did not do in the preflight. Use an out-of-place operation "

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
 from typing import Any
 
 import torch
-from torch import Tensor
 from torch._C._autograd import _get_sequence_nr
 from torch.distributed.fsdp._common_utils import collect_grad_tensors
-
-from weft.engine.model.autograd_graph import nodes_behind
 
 
 class PassSignature:
@@ -20,12 +18,17 @@ class PassSignature:
 
     def note(self, event: tuple[int, ...], values: Any = ()) -> None:
         """Record ``event``. It also matters whether a gradient will reach one of the tensors in ``values``."""
-        nodes: list[Any] = [tensor.grad_fn for tensor in collect_grad_tensors(values)]
-        numbers = [node._sequence_nr() for node in nodes if node is not None]
+        numbers = node_numbers(values)
         if not torch.is_grad_enabled():  # the latest node may be a reentrant checkpoint, which repeats this call
             numbers = [_get_sequence_nr() - 1]
         self._events.append((event, numbers))
 
-    def digest(self, loss: Tensor) -> int:
-        reached = {node._sequence_nr() for node in nodes_behind([loss.grad_fn])}
+    def digest(self, reached: Set[int]) -> int:
+        """Hash the events, given the nodes that the backward pass will run."""
         return hash(tuple((event, not reached.isdisjoint(nodes)) for event, nodes in self._events))
+
+
+def node_numbers(values: Any) -> list[int]:
+    """Return the sequence numbers of the nodes that have produced the tensors in ``values``."""
+    nodes: list[Any] = [tensor.grad_fn for tensor in collect_grad_tensors(values)]
+    return [node._sequence_nr() for node in nodes if node is not None]
