@@ -47,7 +47,8 @@ SHARDING = Feature(
         f"{FSDP}._fully_shard": "_init_param_group",
         f"{FSDP}._fsdp_param": "ShardedState",
         f"{FSDP}._fsdp_param:FSDPParam": "_contiguous_orig_stride _get_grad_inner_tensor _orig_size _unsharded_param "
-        "init_dtype_attrs init_unsharded_param param_dtype sharded_param sharded_state unsharded_param",
+        "_param_fqn init_dtype_attrs init_unsharded_param mesh_info param_dtype sharded_param sharded_state "
+        "unsharded_param",
         f"{FSDP}._fsdp_param_group:FSDPCommContext": "post_forward_order",
         f"{FSDP}._fsdp_param_group:FSDPParamGroup": "_all_gather_comm _all_gather_result _orig_dtype "
         "_partial_reduce_output _post_forward_indices _reduce_scatter_comm _register_post_backward_hook "
@@ -58,6 +59,7 @@ SHARDING = Feature(
         "_pre_forward _pre_forward_hook_handle _register_root_post_backward_final_callback "
         "_states_to_backward_prefetch _training_state",
         f"{FSDP}._fsdp_common": "TrainingState",
+        f"{FSDP}._fsdp_common:FSDPMeshInfo": "shard_mesh_rank shard_mesh_size",
         "torch.nn.utils.clip_grad": "_get_total_norm",
     },
     since="2.13",

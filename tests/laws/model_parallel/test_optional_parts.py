@@ -234,6 +234,29 @@ def test_a_stage_borrows_a_tower_over_nccl(tmp_path):
     check_equals_one_process(train(tmp_path, task, stages("1f1b"), 2, device="cuda"), task)
 
 
+class OnlyTower(Multimodal):
+    """Trains only the tower. Each step has an image, but some of its parts have none, and thus no gradient."""
+
+    def __init__(self):
+        super().__init__(first, "10101010" + " 00000010 01000000" * (STEPS // 2))
+
+    def model(self):
+        model = super().model().requires_grad_(False)
+        model.tower.requires_grad_()
+        return model
+
+
+@pytest.mark.multiprocess
+@pytest.mark.usefixtures("split_finely")
+@pytest.mark.parametrize(
+    "pattern",
+    [weft.AllReduce(accumulate=2), weft.Sharded(accumulate=2), weft.Tensor(), stages("1f1b"), stages("zbv")],
+    ids=["allreduce", "sharded", "tensor", "1f1b", "zbv"],
+)
+def test_a_micro_batch_may_reach_no_trainable_parameter(tmp_path, pattern):
+    check_equals_one_process(train(tmp_path, OnlyTower(), pattern, 2, check_equivalence=3), OnlyTower())
+
+
 class Masked(Multimodal):
     """Only the first step has an image. Step 3 ignores some examples, which a filler with that image replaces."""
 

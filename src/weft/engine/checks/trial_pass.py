@@ -38,7 +38,7 @@ def trial_pass(
         begin = synchronized_time()
         try:
             loss = task.loss(model, batch)
-            if backward:
+            if backward and loss.requires_grad:
                 loss.backward()
             return loss
         finally:

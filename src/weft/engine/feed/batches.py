@@ -10,7 +10,7 @@ from typing import Any, cast
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.data import DataLoader, TensorDataset, default_collate
 
@@ -211,8 +211,21 @@ def check_loss(loss: Any, task: Task) -> None:
         raise TaskError(f"{method} returned a tensor of dtype {loss.dtype}. Return a floating-point scalar.")
     raise TaskError(
         f"{method} returned a tensor that does not require gradients. Compute it from model(batch) without detach(), "
-        "no_grad() or .item(), and leave at least one parameter unfrozen."
+        "no_grad() or .item(), and leave at least one parameter unfrozen. If only some examples reach a trainable "
+        "parameter, begin the training set with one of them."
     )
+
+
+def differentiable_loss(loss: Tensor, model: nn.Module) -> Tensor:
+    """Allow a backward pass from the loss of a micro-batch that has reached no trainable parameter.
+
+    Such a batch adds nothing to the gradients, like one without images if only a vision tower is trained. If no batch
+    could have a gradient, the loss is left for ``check_loss`` to reject.
+    """
+    is_constant = isinstance(loss, Tensor) and not loss.requires_grad and loss.is_floating_point()
+    if is_constant and torch.is_grad_enabled() and any(p.requires_grad for p in model.parameters()):
+        return loss.clone().requires_grad_()
+    return loss
 
 
 Groups = np.ndarray[Any, Any] | None

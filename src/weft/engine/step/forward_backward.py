@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from weft.data.partition import Indices
-from weft.engine.feed.batches import check_loss
+from weft.engine.feed.batches import check_loss, differentiable_loss
 from weft.engine.gradients.flat_buffers import largest_magnitude
 from weft.engine.inspection.rng_state import random_state, seed_everything
 from weft.engine.model.precision import initial_gradient, without_compilation
@@ -226,7 +226,8 @@ class ForwardBackward:
         return loss
 
     def loss(self, batch: Any) -> Tensor:
-        return self.task.loss(self.worker.model, batch)
+        model = self.worker.model
+        return differentiable_loss(self.task.loss(model, batch), model)
 
     def filler_loss(self, batch: Any) -> Tensor:
         """Compute the loss of a filler batch without changing running buffers such as BatchNorm statistics."""

@@ -19,6 +19,7 @@ from weft.data.seeding import key_int
 from weft.data.shards import Shards
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.context import Context
+from weft.engine.feed.batches import differentiable_loss
 from weft.engine.feed.data_feed import make_feed, weighted_batch
 from weft.engine.feed.loading.grouper import Grouper
 from weft.engine.inspection.rng_state import (
@@ -198,7 +199,7 @@ class ReferenceLoop:
             return 0.0, 0.0
         dtype = self.loop.autocast
         with torch.autocast(self.device.type, getattr(torch, dtype)) if dtype else nullcontext():
-            loss = compute(lambda: self.task.loss(self.model, batch))
+            loss = differentiable_loss(compute(lambda: self.task.loss(self.model, batch)), self.model)
         factor = weight if weighted else 1.0
         if dtype == "float16":
             self._scaled_backward(loss, factor)

@@ -76,7 +76,8 @@ def activation_bytes(task: Task, model: nn.Module, batch: Any) -> int:
     model.zero_grad()
     with Abridgement.of(model).saved_bytes() as saved:
         loss = trial_pass(task, model, batch, undo=False)
-    loss.backward()
+    if loss.requires_grad:
+        loss.backward()
     return saved.total
 
 

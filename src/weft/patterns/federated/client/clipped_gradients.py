@@ -21,7 +21,7 @@ from torch.utils._pytree import tree_flatten, tree_unflatten
 
 from weft.data.partition import Indices
 from weft.engine.evaluation.metrics import evaluating
-from weft.engine.feed.batches import check_loss, count_examples
+from weft.engine.feed.batches import check_loss, count_examples, differentiable_loss
 from weft.engine.model.precision import full_precision
 from weft.engine.step.exchange import trainable
 from weft.engine.update import EPSILON
@@ -109,7 +109,7 @@ class ClippedGradients:
 
     @torch.enable_grad()
     def _of_one(self, batch: Any) -> dict[str, Tensor]:
-        loss = self.task.loss(self.model, batch)
+        loss = differentiable_loss(self.task.loss(self.model, batch), self.model)
         check_loss(loss, self.task)
         gradients = torch.autograd.grad(loss, list(self.params.values()), materialize_grads=True)
         return {name: gradient[None] for name, gradient in zip(self.params, gradients, strict=True)}

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from weft.data.partition import Indices
 from weft.data.seeding import key_int, shuffled
-from weft.engine.feed.batches import check_loss, count_examples
+from weft.engine.feed.batches import check_loss, count_examples, differentiable_loss
 from weft.engine.inspection.rng_state import seed_everything
 from weft.engine.model.precision import initial_gradient
 from weft.engine.optimizers.combined_optimizer import build_optimizer
@@ -128,7 +128,7 @@ class ClientTrainer:
             if not weight:
                 continue
             with self.precision(), log.recording(weight):
-                loss = self.task.loss(self.model, batch)
+                loss = differentiable_loss(self.task.loss(self.model, batch), self.model)
             check_loss(loss, self.task)
             loss.backward(initial_gradient(loss, weight / total_weight))
             loss_sum += loss.item() * weight

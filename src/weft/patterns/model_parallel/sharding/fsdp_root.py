@@ -23,7 +23,7 @@ from weft.engine.model.autograd_graph import is_in_backward_pass, nodes_behind
 from weft.patterns.model_parallel.sharding.agreement import BARRIER, Agreement, Request
 from weft.patterns.model_parallel.sharding.backward_entries import hook_entries
 from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder
-from weft.patterns.model_parallel.sharding.fsdp_unit import CurrentPass, Unit
+from weft.patterns.model_parallel.sharding.fsdp_unit import CurrentPass, Unit, outside_inference_mode
 from weft.patterns.model_parallel.sharding.outside_uses import OutsideUses
 from weft.patterns.model_parallel.sharding.pass_signature import PassSignature
 
@@ -114,6 +114,8 @@ class FSDPRoot:
         try:
             self.state._pre_forward(self.model, (), {})
             yield current.agreement
+            for unit in self.units:
+                unit.end_forward(is_root=unit in self._root_units)
         finally:
             self.state._post_forward(self.model, (), None)
             current.agreement = current.signature = None
@@ -174,7 +176,9 @@ class FSDPRoot:
         if unit.group.is_unsharded:
             return cast(Tensor, param.unsharded_param)
         unit.gather()
-        copy: Tensor = param.unsharded_param.clone()
+        with outside_inference_mode():
+            copy: Tensor = param.unsharded_param.clone()
+            unit.writes.watch_copy(param, copy)
         unit.release()
         return copy
 

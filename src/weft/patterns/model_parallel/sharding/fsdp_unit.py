@@ -11,10 +11,12 @@ from typing import Any
 import torch
 from torch._C._autograd import _get_sequence_nr
 
+from weft.errors import Incompatible
 from weft.patterns.model_parallel.sharding.agreement import Agreement, Request
 from weft.patterns.model_parallel.sharding.backward_entries import BlockCall
 from weft.patterns.model_parallel.sharding.fsdp_hooks import gathered_gradients, is_reduced
 from weft.patterns.model_parallel.sharding.gather_log import GatherLog
+from weft.patterns.model_parallel.sharding.late_writes import LateWrites
 from weft.patterns.model_parallel.sharding.pass_signature import PassSignature, node_numbers
 from weft.patterns.model_parallel.sharding.stand_ins import reduce_zeros, send_shards
 
@@ -47,6 +49,7 @@ class Unit:
         self.group = group
         self.gather_request = Request(index)
         self.reduction_request = Request(index, is_reduction=True)
+        self.writes = LateWrites(group.fsdp_params)
         self._current = current
         self._log = log
         self._first_node = 0  # of the running forward pass
@@ -78,6 +81,7 @@ class Unit:
         with outside_inference_mode():
             self.group.unshard()
             self.group.wait_for_unshard()
+        self.writes.watch()
 
     def release(self) -> None:
         if not self.stays:
@@ -90,6 +94,9 @@ class Unit:
             self._is_used_outside = True
             self.gather()
         self._needs_reduction = True
+
+    def end_forward(self, is_root: bool) -> None:
+        self.writes.end_pass(is_gathered_throughout=is_root or self._is_used_outside)
 
     def end_backward(self) -> None:
         """Reduce the gradients, unless the backward pass has already done so."""
@@ -134,6 +141,8 @@ class Unit:
     def _pre_forward(self, pre_forward: Callable[..., Any], *args: Any) -> Any:
         with outside_inference_mode():
             inputs = pre_forward(*args)
+        if self._current.is_forward:
+            self.writes.watch()
         self._needs_reduction |= torch.is_grad_enabled()
         self._current.note((self.index, torch.is_grad_enabled()), inputs)
         self._first_node = _get_sequence_nr()
@@ -151,6 +160,11 @@ class Unit:
         self.state._pre_backward(None)
 
     def _pre_backward(self, pre_backward: Callable[[bool], None], default_prefetch: bool) -> None:
+        if self._current.is_forward:
+            raise Incompatible(
+                "The task computes gradients itself in loss or evaluate, which it did not do in the preflight. That is "
+                "not supported when the model is split across workers. Use --pattern allreduce."
+            )
         self._needs_reduction = True
         pre_backward(default_prefetch and self._current.agreement is None)  # a prefetch would win the vote too early
 

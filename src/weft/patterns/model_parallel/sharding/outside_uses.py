@@ -11,6 +11,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
+from weft.engine.model.self_assignments import GET_DATA
 from weft.patterns.model_parallel.dtensors import is_safe_when_sharded
 from weft.patterns.model_parallel.torch_functions import SETS_REQUIRES_GRAD
 
@@ -27,6 +28,8 @@ class OutsideUses:
             @classmethod
             def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
                 kwargs = kwargs or {}
+                if func == GET_DATA:  # unlike the attribute, detach() lets a write raise the version counter
+                    func = Tensor.detach
                 if not is_safe_when_sharded(func, args, kwargs):
                     args, kwargs = tree_map_only(cls, lambda shard: gather(by_shard[id(shard)]), (args, kwargs))
                     return func(*args, **kwargs)
