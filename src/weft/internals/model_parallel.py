@@ -87,7 +87,6 @@ PIPELINING = Feature(
         "torch.distributed.pipelining._backward": "construct_reverse_graph reverse_closure stage_backward_input "
         "stage_backward_weight",
         "torch.nn:Module": "_call_impl",
-        "torch.nn.modules.batchnorm": "_BatchNorm",
         "torch.overrides": "_get_current_function_mode _pop_mode_temporarily",
     },
     alternative=UNSPLIT,

@@ -20,7 +20,7 @@ TRAINING = Feature(
         "_modules _non_persistent_buffers_set _parameters",
         "torch.nn:Module.state_dict": "_metadata",
         "torch.nn:SyncBatchNorm": "_check_input_dim",
-        "torch.nn.modules.batchnorm": "_NormBase",
+        "torch.nn.modules.batchnorm": "_BatchNorm _NormBase",
         "torch.nn.modules.dropout": "_DropoutNd",
         "torch.nn.modules.module": "_EXTRA_STATE_KEY_SUFFIX",
         "torch.optim:Optimizer": "_optimizer_step_post_hooks _optimizer_step_pre_hooks",

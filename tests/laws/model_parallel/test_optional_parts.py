@@ -179,6 +179,32 @@ class HeadInLoss(Multimodal):
         return {"worst": totals["each"].max()}
 
 
+class Supervised(nn.Linear):
+    side_output = None
+
+    def forward(self, x):
+        y = super().forward(x).tanh()
+        self.side_output = super().forward(y)
+        return y
+
+
+class DeepSupervision(Multimodal):
+    """Its blocks always store a side output, but the loss reads those only for examples with an image."""
+
+    def model(self):
+        model = super().model()
+        model.layers = nn.ModuleList(Supervised(WIDTH, WIDTH) for _ in model.layers)
+        return model
+
+    def loss(self, model, batch):
+        x, _, rows = batch
+        loss = super().loss(model, batch)
+        for layer in model.layers if len(rows) else ():
+            if layer.side_output is not None:
+                loss = loss + layer.side_output[rows].square().sum() / len(x)
+        return loss
+
+
 def train(path, task, pattern, workers, **settings):
     settings = {"batch": BATCH, "steps": STEPS, "dtype": "float64", "restarts": 0} | settings
     return weft.run(task, pattern, workers=workers, run_dir=path, **settings)
@@ -214,6 +240,8 @@ CASES = {
     "every layer, late": (Multimodal(every_layer, LATE), stages("zbv"), 2),
     "tied, late": (Multimodal(tied, LATE), stages("1f1b"), 2),
     "tied, early": (Multimodal(tied, EARLY), stages("1f1b"), 2),
+    "stored outputs, late": (DeepSupervision(first, LATE), stages("1f1b"), 3),
+    "stored outputs, late, two stages each": (DeepSupervision(first, LATE), stages("zbv"), 2),
     "replicas": (Multimodal(middle, LATE), weft.Mesh(data=2, pipeline=2, microbatches=2), 4),
     "tensor parallelism": (Multimodal(last, LATE), weft.Mesh(tensor=2, pipeline=2, microbatches=2), 4),
     "recompute": (Multimodal(last, LATE), stages("1f1b", recompute=True), 2),
@@ -326,6 +354,26 @@ def test_batch_norm_statistics_are_updated_once(tmp_path, pattern):
     expected = train_reference(task, steps=STEPS, batch=BATCH, joined=lambda: order)
     model = torch.load(weft.export(result.run_dir, to="torch").path)
     assert distance({name: model[name] for name in expected}, expected) <= EQUAL
+
+
+class NormalizedTower(Multimodal):
+    def model(self):
+        model = super().model()
+        model.tower.layers[0].append(nn.BatchNorm1d(WIDTH))
+        return model
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("pattern", ["allreduce", "sharded"])
+def test_the_statistics_of_a_late_tower_are_averaged(tmp_path, pattern):
+    task = NormalizedTower(first, "00000000 " * 3 + "00000110 " + "00000000 " * 2)  # only worker 1 gets images
+    model = torch.load(weft.export(train(tmp_path, task, pattern, 2).run_dir, to="torch").path)
+    expected = train_reference(
+        task, steps=STEPS, batch=BATCH, joined=lambda: np.arange(STEPS * BATCH).reshape(STEPS, -1)
+    )
+    name = "tower.layers.0.2.running_mean"
+    assert expected[name].any()
+    torch.testing.assert_close(model[name], expected[name] / 2)
 
 
 class Opaque(nn.Linear):

@@ -484,3 +484,32 @@ def test_the_plan_counts_the_parameters_that_are_used_outside_their_block(tmp_pa
 
     # The parameters and gradients of the root and of one block, and a buffer of the root's size.
     assert plan["members"][0]["memory"]["gathered"] == pytest.approx(3 * 3 * up_bytes + 2 * other_bytes, rel=0.01)
+
+
+class Backbone(weft.Task):
+    """Pools the hidden states of a bare transformers model, whose KV cache also carries gradients between two calls."""
+
+    def model(self):
+        import transformers
+
+        sizes = {"hidden_size": 16, "intermediate_size": 16, "num_hidden_layers": 3, "num_attention_heads": 2}
+        return transformers.LlamaModel(transformers.LlamaConfig(vocab_size=32, **sizes))
+
+    def data(self):
+        tokens = torch.randint(32, (40, 8))
+        return tokens[8:], tokens[:8]
+
+    def loss(self, model, batch):
+        cache = model(batch[:, :4], use_cache=True).past_key_values
+        hidden_states = model(batch[:, 4:], cache=cache, output_hidden_states=True).hidden_states
+        return (hidden_states[1] * hidden_states[-1] - 1).square().mean()
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=0.1)
+
+
+@pytest.mark.multiprocess
+def test_a_sharded_transformers_model_returns_hidden_states_and_a_differentiable_cache(tmp_path):
+    pytest.importorskip("transformers")
+    weft.run(Backbone(), "sharded", workers=2, **JOB, dtype="float64", restarts=0, run_dir=tmp_path)
+    assert distance(final_parameters(tmp_path), train_reference(Backbone(), **JOB)) <= 1e-6  # it normalizes in float32

@@ -202,6 +202,13 @@ class BufferWriteDetector:
         return {n for (n, _, b), (version, value) in watched if not (b._version == version and torch.equal(b, value))}
 
 
+def batch_norm_statistics(model: nn.Module) -> set[str]:
+    """Name the buffers that BatchNorm updates in training, even if only later batches run them."""
+    norms = (module for module in model.modules() if isinstance(module, nn.modules.batchnorm._BatchNorm))
+    ids = {id(buffer) for norm in norms if norm.training and norm.track_running_stats for buffer in norm.buffers()}
+    return {name for name, buffer in model.named_buffers() if id(buffer) in ids}
+
+
 def has_batch_norm(model: nn.Module) -> bool:
     kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
     return any(isinstance(module, kinds) and module.training for module in model.modules())

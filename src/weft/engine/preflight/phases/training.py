@@ -13,7 +13,7 @@ from torch import nn
 from weft.engine.facts import LoadingFacts
 from weft.engine.model.huggingface_meta import export_warning, huggingface_meta
 from weft.engine.model.parameters import gradient_hook_warning, max_norm_warning
-from weft.engine.model.running_buffers import BufferWriteDetector
+from weft.engine.model.running_buffers import BufferWriteDetector, batch_norm_statistics
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.block_options import recomputed_bytes
 from weft.engine.preflight.data import assign_examples, describe_stream
@@ -125,6 +125,8 @@ def try_training(
     if not pattern.capabilities.workers_run_optimizer:
         check_without_optimizer(task, model, step.batch, setup.optimizer.earlier_attributes)
     written_buffers = buffers.written()  # includes the evaluation's writes, since they are discarded
+    if pattern.capabilities.is_synchronous:
+        written_buffers |= batch_norm_statistics(model)
 
     # Try the loading, and prepare it for the checks.
     torch.set_num_threads(threads.timed)

@@ -159,6 +159,8 @@ class DataFlowTracer(Tape):
             if first_reads.get((id(module), key), self._here) != self._here:  # the next call reads this value
                 self._open(self._here)
             set_attribute(module, key, value)
+            if self._here.module and isinstance(value, Tensor) and key in vars(module):
+                self._note_stored(module, key)
 
         def read(module: nn.Module, key: str) -> Any:
             self._reach(origins.get((id(module), key)))
@@ -183,6 +185,13 @@ class DataFlowTracer(Tape):
                     f"The task writes to parameter {name!r} and uses it on both sides of a block, but only one "
                     "pipeline stage would see the change. Move the write before the call of the model."
                 )
+
+    def _note_stored(self, owner: nn.Module, key: str) -> None:
+        """Record that the running module leaves a tensor in an attribute, which a later batch may read."""
+        running = self._here.module
+        for path, module in self.staged.model.get_submodule(running).named_modules():
+            if module is owner:
+                self.flow.stored.setdefault(kind_of(running), set()).add(f"{path}.{key}".lstrip("."))
 
     def _watches(self, module: nn.Module, inputs: list[Tensor]) -> bool:
         return True

@@ -28,6 +28,7 @@ from weft.engine.model.precision import without_compilation
 from weft.engine.model.running_buffers import BufferSlot, buffer_slots, discard_writes
 from weft.errors import TaskError, WeftError
 from weft.machine.out_of_memory import is_out_of_memory
+from weft.patterns.model_parallel.pipeline.stored_tensors import unavailable
 from weft.patterns.model_parallel.pipeline.surprises import USE_BLOCKS
 from weft.patterns.model_parallel.pipeline.tape import LEARNED, STATE, Boundary, Tape
 from weft.patterns.model_parallel.planning.facts import DataFlow, PipelineFacts
@@ -73,6 +74,7 @@ class StagedModel:
         self.may_repeat = False
         self._undo = ExitStack()
         self._replay = ExitStack()  # closed when the running stage reaches its own items
+        self._stand_ins = ExitStack()  # closed when the running stage ends
         self.follow(self.flow)
 
     def follow(self, flow: DataFlow) -> None:
@@ -147,11 +149,20 @@ class StagedModel:
         if tape is None or tape.in_module:
             return call(*args, **kwargs)
         is_sent = tape.is_computing and tape.items.stop < self.num_items
+        if self.may_repeat and self.flow.stored and not tape.is_computing:
+            self._hide_stored(tape, name, module)
         output = tape.call_module(name, module, call, args, kwargs)
         if is_sent and self.may_repeat and not tape.is_complete:
             what = f"a later stage cannot rebuild the {type(output).__name__} that {name} returns"
             raise tape.surprised(what, opened=[kind_of(name)])
         return output
+
+    def _hide_stored(self, tape: Tape, name: str, module: nn.Module) -> None:
+        """Make it a surprise to use a tensor that the replayed ``module`` would have left in an attribute."""
+        kind = kind_of(name)
+        if paths := self.flow.stored.get(kind):
+            error = partial(tape.surprised, f"a later stage reads an attribute that {name} sets", opened=[kind])
+            self._stand_ins.enter_context(unavailable(module, paths, error))
 
     def _call_block(self, k: int, is_open: bool, call: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         tape = self.tape
@@ -207,7 +218,7 @@ class StagedModel:
         return self.run_with(tape, code)
 
     def run_with(self, tape: Tape, code: Callable[[], Any]) -> Any:
-        with self._replay:
+        with self._replay, self._stand_ins:
             # A replay may assign meta tensors to the buffers of earlier items.
             earlier = [slot for slot, last in self.running if last < tape.items.start]
             self._mark_buffers()

@@ -143,6 +143,7 @@ class DataFlow(msgspec.Struct, kw_only=True):
     has_side_gradients: bool = False  # one of the live tensors needs a gradient
     writes_in_place: bool = False  # an item modifies a tensor of an earlier one
     untraced: set[str] = set()  # the modules whose parameters the traced training batch has not used
+    stored: dict[str, set[str]] = {}  # by kind of module: the paths of the attributes in which it leaves a tensor
     item_after_model: int = 0  # the item in which the call of the model has returned
 
 

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
-from torch import nn
 
 from weft.engine.facts import Facts
 from weft.engine.model.block_forward import BlockForward
@@ -69,21 +68,9 @@ def learn(trial: SplitTrial, facts: Facts) -> Facts:
             "the blocks, or use --pattern sharded."
         )
         facts = facts.with_warnings(with_page(text, "memory"))
-    facts = with_untraced_statistics(facts, tried.model, pipeline.flow.untraced)
     if pipeline.needs_microbatch:
         facts = facts.with_findings(few_examples=0)
     return facts.with_family(learn_chunks(tried.task, tried.model, tried.batches.of_size(examples), pipeline, chunks))
-
-
-def with_untraced_statistics(facts: Facts, model: nn.Module, untraced: Collection[str]) -> Facts:
-    """Declare that training changes the BatchNorm statistics of a part that only other batches run."""
-    names = {
-        name
-        for prefix, module in model.named_modules()
-        if prefix in untraced and isinstance(module, nn.modules.batchnorm._BatchNorm) and module.training
-        for name, _ in module.named_buffers(prefix)
-    }
-    return facts.with_model(buffers=[replace(b, running=b.running or b.name in names) for b in facts.model.buffers])
 
 
 def other_batches(batches: TrialBatches, examples: int) -> Iterator[Any]:

@@ -21,7 +21,12 @@ from weft.patterns.model_parallel.planning.sharding_axis import BLOCKS
 from weft.patterns.model_parallel.sharding.blocks import in_call_order
 from weft.patterns.model_parallel.sharding.collective_order import CollectiveOrder
 from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder, forget_forward
-from weft.patterns.model_parallel.sharding.fsdp_layout import gather_in, link_requires_grad, reshard_all
+from weft.patterns.model_parallel.sharding.fsdp_layout import (
+    gather_in,
+    keep_class_paths,
+    link_requires_grad,
+    reshard_all,
+)
 from weft.patterns.model_parallel.sharding.fsdp_overlap import Overlap
 from weft.patterns.model_parallel.sharding.fsdp_root import FSDPRoot
 from weft.patterns.model_parallel.sharding.in_place_changes import (
@@ -61,6 +66,7 @@ class ShardingAxis(Axis):
         sparse = [p.name for p in self.ctx.facts.model.params if p.sparse]
         blocks = {name: model.get_submodule(name) for name in facts.block_bytes}
         self.sharder.apply(model, blocks.values(), prepare=inner, outside=facts.used_outside, replicated=sparse)
+        keep_class_paths(model)
         link_requires_grad(model)
         gather_in(facts.gather_dtype, model, facts.gathered_in_half)
         links = [self.link, self.position.link_on(DATA)] if self.position.is_hybrid else [self.link]

@@ -118,3 +118,14 @@ def gather_in(dtype: str, model: nn.Module, names: list[str]) -> None:
                 param.init_dtype_attrs(policy)
                 param.init_dtype_attrs = lambda block_policy: None
                 param._get_grad_inner_tensor = lambda grad, inner=param._get_grad_inner_tensor: inner(grad.float())
+
+
+def keep_class_paths(model: nn.Module) -> None:
+    """Give the subclasses that FSDP has created the import paths of the original classes.
+
+    transformers finds the layers that record ``hidden_states`` and ``router_logits`` by the path of the model's class.
+    """
+    for cls in {type(module) for module in model.modules() if isinstance(module, FSDPModule)}:
+        original = cls.__bases__[-1]
+        cls.__module__ = original.__module__
+        cls.__qualname__ = original.__qualname__
