@@ -262,6 +262,22 @@ def test_a_stage_borrows_a_tower_over_nccl(tmp_path):
     check_equals_one_process(train(tmp_path, task, stages("1f1b"), 2, device="cuda"), task)
 
 
+class SupervisedAfterWarmUp(DeepSupervision):
+    def loss(self, model, batch):
+        loss = Multimodal.loss(self, model, batch)
+        if self.progress.step >= STEPS - 2:
+            loss = loss + sum(layer.side_output.square().mean() for layer in model.layers)
+        return loss
+
+
+@pytest.mark.multiprocess
+def test_the_stages_keep_what_they_have_learned_in_a_check(tmp_path):
+    """The check before the last step but one takes the new path first, and undoes its side effects on the model."""
+    for name, pattern in {"staged": stages("1f1b"), "whole": "allreduce"}.items():
+        train(tmp_path / name, SupervisedAfterWarmUp(), pattern, 2)
+    assert distance(final_parameters(tmp_path / "staged"), final_parameters(tmp_path / "whole")) <= EQUAL
+
+
 class OnlyTower(Multimodal):
     """Trains only the tower. Each step has an image, but some of its parts have none, and thus no gradient."""
 

@@ -235,7 +235,7 @@ class KeepsView(Recipe):
         return Net(Keeping)
 
     def loss(self, model, batch):
-        return super().loss(model, batch) + 0.1 * model.layers[1].row.square().sum()
+        return super().loss(model, batch) + 0.1 * model.layers[1].row.sum()
 
 
 class SharesWithRoot(Recipe):

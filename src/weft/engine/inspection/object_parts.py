@@ -41,6 +41,7 @@ def children_of(thing: Any) -> Mapping[Any, Any]:
         attributes = {key: part for key, part in attributes.items() if key not in SKIPPED_OPTIMIZER_ATTRIBUTES}
     if isinstance(thing, nn.Module | torch.optim.Optimizer):  # hook IDs come from a process-wide counter
         attributes = {key: part for key, part in attributes.items() if "_hooks" not in key}
+        attributes.pop("_call_impl", None)  # a pipeline's interception, which may change during a trial pass
     return attributes
 
 

@@ -66,7 +66,7 @@ class PureBf16(Regression):
         (Mixed(), False, {"0.0", "1.up", "1.down", "2.up", "2.down", "3"}, ""),
         (Mixed(), True, set(), ""),
         (ReadsDtype(), False, set(), "the loss changes"),
-        (WritesToView(), False, set(), "gathered in float32"),
+        (WritesToView(), False, {"0", "1.0", "4"}, ""),
         (PureBf16(), False, set(), "small updates"),
     ],
 )
@@ -78,6 +78,13 @@ def test_only_what_autocast_rounds_is_gathered_in_half(task, is_old_run, layers,
     facts = preflight(PreflightRequest(task, BF16, msgspec.convert(stored, Config)))
     assert {name.rpartition(".")[0] for name in facts.gathered_in_half} == layers
     assert [warning in text for text in facts.warnings if "bfloat16" in text] == [True] * bool(warning)
+
+
+@pytest.mark.multiprocess
+def test_bf16_gathers_serve_a_block_whose_output_is_changed_in_place(tmp_path):
+    weft.run(WritesToView(), BF16, workers=2, steps=5, run_dir=tmp_path / "run")
+    weft.run(WritesToView(), weft.AllReduce(autocast="bf16"), workers=2, steps=5, run_dir=tmp_path / "plain")
+    assert max_abs_difference(final_parameters(tmp_path / "run"), final_parameters(tmp_path / "plain")) < 1e-6
 
 
 @pytest.mark.multiprocess

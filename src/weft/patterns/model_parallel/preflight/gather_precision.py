@@ -19,20 +19,16 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.side_effects import preserve_model_state
 from weft.patterns.model_parallel.planning.facts import ShardingFacts
-from weft.patterns.model_parallel.preflight.block_usage import trace_usage
 from weft.utils.manual_pages import with_page
 from weft.utils.tracebacks import one_line
 
 
-def with_half_gathers(
-    dtype_name: str, tried: TriedTask, facts: Facts, loss: Callable[[], Tensor], reshards: bool
-) -> Facts:
+def with_half_gathers(dtype_name: str, tried: TriedTask, facts: Facts, loss: Callable[[], Tensor]) -> Facts:
     """Add the parameters to gather in 16 bits to ``facts``, and update the activation size of a local batch.
 
     Args:
         dtype_name: The name of the autocast dtype in ``torch``, such as "bfloat16".
         loss: Computes the loss of one micro-batch.
-        reshards: Whether FSDP frees the gathered parameters after the forward pass.
     """
     model = tried.model
     dtype = getattr(torch, dtype_name)
@@ -67,11 +63,8 @@ def with_half_gathers(
             }
             # The trace misses code that reads a parameter's dtype, so try the result.
             rounded = {id(p): nn.Parameter(p.to(dtype), p.requires_grad) for p in params.values()}
-            with replaced_parameters(model, rounded):
-                with abridgement.saved_bytes() as saved:
-                    torch.testing.assert_close(run(), expected, rtol=1e-4, atol=0, msg="the loss changes")
-                if reshards:  # the backward pass now reads the parameters instead of autocast's copies
-                    check_backward(model, sharding, loss)
+            with replaced_parameters(model, rounded), abridgement.saved_bytes() as saved:
+                torch.testing.assert_close(run(), expected, rtol=1e-4, atol=0, msg="the loss changes")
     except Exception as error:
         text = (
             f"Parameters are gathered in float32, which doubles that traffic, because a trial with {dtype_name} failed "
@@ -82,10 +75,3 @@ def with_half_gathers(
     return facts.with_family(sharding).with_profile(
         activation_bytes=saved.total * tried.local_batch // tried.microbatch
     )
-
-
-def check_backward(model: nn.Module, sharding: ShardingFacts, loss: Callable[[], Tensor]) -> None:
-    """Raise ValueError if the backward pass would need a block before FSDP has gathered it again."""
-    blocks = {name: model.get_submodule(name) for name in sharding.block_bytes}
-    if exposed := trace_usage(model, blocks, loss, reshards=True).exposed.difference(sharding.used_outside):
-        raise ValueError(f"the backward pass would need parameter {min(exposed)!r} too early")

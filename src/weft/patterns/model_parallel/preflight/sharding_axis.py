@@ -32,7 +32,7 @@ def learn(trial: SplitTrial, facts: Facts) -> Facts:
     if not (options.uses_autocast and tried.config.gathers_bf16):
         return facts
     loss = trial.loss_of(tried.microbatch)
-    return with_half_gathers(options.autocast_dtype, tried, facts, loss, pattern.reshard_after_forward)
+    return with_half_gathers(options.autocast_dtype, tried, facts, loss)
 
 
 def plan_gathers(trial: SplitTrial, facts: Facts, loss: Callable[[], Tensor]) -> ShardingFacts:
