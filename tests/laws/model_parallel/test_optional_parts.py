@@ -9,7 +9,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 from tests.support.preflight import facts_of
-from tests.support.reference import distance, train_reference
+from tests.support.reference import Regression, distance, train_reference
 from tests.support.tiers import allow_warnings
 from torch import nn
 
@@ -262,20 +262,23 @@ def test_a_stage_borrows_a_tower_over_nccl(tmp_path):
     check_equals_one_process(train(tmp_path, task, stages("1f1b"), 2, device="cuda"), task)
 
 
-class SupervisedAfterWarmUp(DeepSupervision):
+class SupervisedAfterWarmUp(Regression):
+    def model(self):
+        return nn.Sequential(*(Supervised(WIDTH, WIDTH) for _ in range(4)), nn.Linear(WIDTH, 1))
+
     def loss(self, model, batch):
-        loss = Multimodal.loss(self, model, batch)
+        loss = super().loss(model, batch)
         if self.progress.step >= STEPS - 2:
-            loss = loss + sum(layer.side_output.square().mean() for layer in model.layers)
+            loss = loss + sum(layer.side_output.square().mean() for layer in model[:4])
         return loss
 
 
 @pytest.mark.multiprocess
 def test_the_stages_keep_what_they_have_learned_in_a_check(tmp_path):
     """The check before the last step but one takes the new path first, and undoes its side effects on the model."""
-    for name, pattern in {"staged": stages("1f1b"), "whole": "allreduce"}.items():
-        train(tmp_path / name, SupervisedAfterWarmUp(), pattern, 2)
-    assert distance(final_parameters(tmp_path / "staged"), final_parameters(tmp_path / "whole")) <= EQUAL
+    for pattern in ("pipeline", "allreduce"):  # it only checks the micro-batches that Weft has chosen
+        train(tmp_path / pattern, SupervisedAfterWarmUp(), pattern, 2)
+    assert distance(final_parameters(tmp_path / "pipeline"), final_parameters(tmp_path / "allreduce")) <= EQUAL
 
 
 class OnlyTower(Multimodal):
