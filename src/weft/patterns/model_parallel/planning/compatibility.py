@@ -34,7 +34,8 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
     if facts.side_effects.writes_parameter and layout.sharded * layout.pipeline > 1:
         raise Incompatible(
             f"{facts.side_effects.writes_parameter}, but here each worker holds only a shard or one of several copies "
-            f"of it. Move the write to the task's after_update(model). {OTHER_WRITES}"
+            "of it. Move the write to the task's after_update(model), or turn it off if the model has a setting for "
+            f"it. {OTHER_WRITES}"
         )
     for axis in axes_of(split):
         axis.check()
