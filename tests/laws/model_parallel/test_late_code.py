@@ -3,7 +3,7 @@
 import pytest
 import torch
 from tests.laws.model_parallel.test_sharded_recipes import JOB, Recipe
-from tests.support.reference import distance, train_reference
+from tests.support.reference import distance, key_int, seed, train_reference
 
 import weft
 from weft import Mesh, Sharded
@@ -54,10 +54,34 @@ class PrunesInBlock(Recipe):
             return super().loss(model, batch)
 
 
+class RescalesInEvaluate(Recipe):
+    """Like RWKV, it halves some weights for validation, and doubles them in the next training pass."""
+
+    is_halved = False
+
+    def rescale(self, model, is_halved):
+        if is_halved != self.is_halved and self.progress.step > 0:
+            self.is_halved = is_halved
+            with torch.no_grad():
+                model.layers[0].down.weight.mul_(0.5 if is_halved else 2)
+                model.layers[1].down.weight.data.mul_(0.5 if is_halved else 2)
+
+    def model(self):
+        model = super().model()
+        for layer in model.layers:
+            layer.down.requires_grad_(False)
+        return model
+
+    def loss(self, model, batch):
+        self.rescale(model, is_halved=not model.training)
+        return super().loss(model, batch)
+
+
 class PrunesInEvaluate(Recipe):
     def evaluate(self, model, batch):
-        if self.progress.step > WARM_UP:
-            prune(model.layers[1].up.weight.data)
+        weights = [layer.up.weight.data for layer in model.layers[1:]] if self.progress.step > WARM_UP else []
+        for weight in weights:
+            prune(weight)
         return {"loss": (self.loss(model, batch), 1)}
 
 
@@ -78,6 +102,21 @@ class PenalizesGradients(Recipe):
 def test_a_write_at_the_top_of_the_loss_reaches_the_shards(tmp_path, pattern, workers):
     weft.run(PrunesInLoss(), pattern, workers=workers, **JOB, dtype="float64", restarts=0, run_dir=tmp_path)
     assert distance(final_parameters(tmp_path), train_reference(PrunesInPlainLoop(), **JOB)) <= 1e-9
+
+
+def test_a_write_in_evaluate_reaches_the_shards(tmp_path):
+    task = RescalesInEvaluate()
+    result = weft.run(task, "sharded", workers=2, **JOB, dtype="float64", eval_every=5, restarts=0, run_dir=tmp_path)
+    plain = Recipe()
+    plain.model = task.model
+    expected = train_reference(plain, **JOB)
+    for k in range(2):
+        expected[f"layers.{k}.down.weight"] /= 2
+    model = task.model().double()
+    model.load_state_dict(expected)
+    seed(key_int(0, "data"))
+    x, y = torch.utils.data.default_collate(list(plain.data()[1]))
+    assert result.loss == pytest.approx(plain.loss(model, (x.double(), y.double())).item(), rel=1e-6)
 
 
 @pytest.mark.parametrize(

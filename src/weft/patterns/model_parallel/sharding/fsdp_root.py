@@ -96,6 +96,7 @@ class FSDPRoot:
         with self._forward(plan=[unit.gather_request for unit in self._root_units]) as agreement:
             with self._uses_in_evaluation.watching():
                 yield
+            self._current.copies.end_pass()
             agreement.finish()
         self._skip_backward()
 
@@ -178,7 +179,7 @@ class FSDPRoot:
         unit.gather()
         with outside_inference_mode():
             copy: Tensor = param.unsharded_param.clone()
-            unit.writes.watch_copy(param, copy)
+        self._current.copies.add(param, copy)
         unit.release()
         return copy
 

@@ -16,7 +16,7 @@ from weft.patterns.model_parallel.sharding.agreement import Agreement, Request
 from weft.patterns.model_parallel.sharding.backward_entries import BlockCall
 from weft.patterns.model_parallel.sharding.fsdp_hooks import gathered_gradients, is_reduced
 from weft.patterns.model_parallel.sharding.gather_log import GatherLog
-from weft.patterns.model_parallel.sharding.late_writes import LateWrites
+from weft.patterns.model_parallel.sharding.late_writes import GatheredCopies, LateWrites
 from weft.patterns.model_parallel.sharding.pass_signature import PassSignature, node_numbers
 from weft.patterns.model_parallel.sharding.stand_ins import reduce_zeros, send_shards
 
@@ -30,6 +30,7 @@ class CurrentPass:
     requests: list[Request] = field(default_factory=list)  # those of the latest forward pass
     signature: PassSignature | None = None  # set during the forward pass of a loss
     calls: list[BlockCall] = field(default_factory=list)  # those that the signature covers
+    copies: GatheredCopies = field(default_factory=GatheredCopies)
 
     def note(self, event: tuple[int, ...], values: Any = ()) -> None:
         if self.signature is not None:
@@ -49,7 +50,7 @@ class Unit:
         self.group = group
         self.gather_request = Request(index)
         self.reduction_request = Request(index, is_reduction=True)
-        self.writes = LateWrites(group.fsdp_params)
+        self._writes = LateWrites(group.fsdp_params)
         self._current = current
         self._log = log
         self._first_node = 0  # of the running forward pass
@@ -81,7 +82,7 @@ class Unit:
         with outside_inference_mode():
             self.group.unshard()
             self.group.wait_for_unshard()
-        self.writes.watch()
+        self._writes.watch()
 
     def release(self) -> None:
         if not self.stays:
@@ -96,7 +97,7 @@ class Unit:
         self._needs_reduction = True
 
     def end_forward(self, is_root: bool) -> None:
-        self.writes.end_pass(is_gathered_throughout=is_root or self._is_used_outside)
+        self._writes.end_pass(is_gathered_throughout=is_root or self._is_used_outside)
 
     def end_backward(self) -> None:
         """Reduce the gradients, unless the backward pass has already done so."""
@@ -128,6 +129,7 @@ class Unit:
 
     def _unshard(self, unshard: Callable[..., None], *args: Any) -> None:
         current = self._current
+        current.copies.flush()
         if current.is_forward and (self.stays or not self.is_gathered):
             self.add_gather_to(current.requests)
         if current.agreement is not None and not self.is_gathered:
@@ -142,7 +144,7 @@ class Unit:
         with outside_inference_mode():
             inputs = pre_forward(*args)
         if self._current.is_forward:
-            self.writes.watch()
+            self._writes.watch()
         self._needs_reduction |= torch.is_grad_enabled()
         self._current.note((self.index, torch.is_grad_enabled()), inputs)
         self._first_node = _get_sequence_nr()
