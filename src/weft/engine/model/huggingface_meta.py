@@ -104,7 +104,11 @@ def plain_key(name: str) -> str:
 
 def original_class(module: nn.Module) -> type:
     """Return the class that the module had before FSDP replaced it with a subclass."""
-    return next(cls for cls in type(module).__mro__ if not cls.__module__.startswith("torch.distributed"))
+
+    def is_from_fsdp(cls: type) -> bool:
+        return any(base.__module__.startswith("torch.distributed") for base in cls.__mro__)
+
+    return next(cls for cls in type(module).__mro__ if not is_from_fsdp(cls))
 
 
 def describe(prefix: str, model: Any) -> Pretrained:
