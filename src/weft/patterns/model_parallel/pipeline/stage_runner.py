@@ -158,7 +158,7 @@ class StagedModel:
         return output
 
     def _hide_stored(self, tape: Tape, name: str, module: nn.Module) -> None:
-        """Make it a surprise to use a tensor that the replayed ``module`` would have left in an attribute."""
+        """Replace the tensors that the replayed ``module`` would have stored with ones that raise ``Surprise``."""
         kind = kind_of(name)
         if paths := self.flow.stored.get(kind):
             error = partial(tape.surprised, f"a later stage reads an attribute that {name} sets", opened=[kind])

@@ -12,7 +12,7 @@ from torch.utils._pytree import tree_leaves
 
 
 class Unavailable(Tensor):
-    """A tensor of which any use raises an error. Otherwise, the task would find None or an outdated value."""
+    """A placeholder that raises an error when it is used, so that the task cannot read an outdated value."""
 
     error: Callable[[], Exception]
 

@@ -2,7 +2,7 @@
 
 FSDP gathers a block again when a gradient reaches its output. That is too late, or never happens, if the block stores
 an auxiliary loss, returns a custom object, or returns a view that is then changed in place. Autograd runs its nodes in
-the reverse order of their creation, so the last one that a block has created and the loss needs is its true entry.
+the reverse order of their creation, so a block's *entry* is the last of its nodes on which the loss depends.
 """
 
 from __future__ import annotations
