@@ -76,15 +76,11 @@ def test_planning_a_split_model_loads_no_torch():
 
 
 def test_the_launcher_describes_each_worker_like_the_one_that_ran_the_preflight():
-    on_gpus = Machines(device="cuda", workers=[WorkerResources(memory_bytes=80)])
+    on_gpus = Machines(device="cuda", workers=[WorkerResources(gpu_bytes=80)])
     placed = on_gpus.placed([[0, 1], [2]], between_hosts=True, gpus=(0, 1, 0))
-    assert [(each.gpu, each.speed, each.memory_bytes) for each in placed.workers] == [
-        (0, 1, 80),
-        (1, 1, 80),
-        (0, 1, 80),
-    ]
-    on_cpus = Machines(memory_left=90).placed([[0, 1, 2]], between_hosts=False)
-    assert [each.memory_bytes for each in on_cpus.workers] == [30, 30, 30]
+    assert [(each.gpu, each.speed, each.gpu_bytes) for each in placed.workers] == [(0, 1, 80), (1, 1, 80), (0, 1, 80)]
+    on_cpus = Machines(memory_left=1200 * 10**6).placed([[0, 1], [2]], between_hosts=True)
+    assert on_cpus.rooms(3) == [300 * 10**6, 300 * 10**6, 750 * 10**6]
 
 
 def with_second_worker(facts, **resources):
@@ -108,4 +104,4 @@ def test_a_pipeline_must_fit_the_worker_with_the_least_memory():
     facts = changed(facts_of(microbatches=4), memory_left=4000 * MB)
     placement = weft.Pipeline().placement
     assert "closest to the limit" not in placement.choose(facts, 2).why
-    assert "closest to the limit of 1 MB" in placement.choose(with_second_worker(facts, memory_bytes=10**6), 2).why
+    assert "closest to the limit of 1 MB" in placement.choose(with_second_worker(facts, gpu_bytes=10**6), 2).why

@@ -95,7 +95,7 @@ def changed(facts: Facts, gpu_memory_left: int = 0, **fields: Any) -> Facts:
 
     machines = facts.machines
     if gpu_memory_left:
-        machines = replace(machines, workers=[WorkerResources(memory_bytes=gpu_memory_left)])
+        machines = replace(machines, workers=[WorkerResources(gpu_bytes=gpu_memory_left)])
     if machines.hosts:
         machines = machines.placed(machines.hosts, machines.between_hosts)
     return replace(facts, machines=machines, **fields)

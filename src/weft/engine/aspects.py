@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, Protocol, TypeVar
@@ -159,6 +159,10 @@ class CostModel(Aspect[P_co], ABC):
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         """Return the bytes that one worker needs, by purpose."""
 
+    def memory_by_rank(self, facts: Facts, config: Config, transport: str) -> list[dict[str, int]]:
+        """Return ``worker_memory`` for each worker. Override this if they need different amounts."""
+        return [self.worker_memory(facts, config.workers, transport)] * config.workers
+
     def process_memory(self, role: str, member: int, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         """Return the memory of process ``member`` in bytes, by purpose. Override this for roles other than workers."""
         return self.worker_memory(facts, workers, transport)
@@ -233,6 +237,23 @@ class CostModel(Aspect[P_co], ABC):
         if config.workers > 1:
             seconds["exchanging"] = self.exchange_s(facts, config, bytes_for, transport, seconds)
         return StepPlan(seconds=seconds, link=self.describe_link(facts, config, transport), tried_s=tried_s)
+
+    def busy_seconds(self, facts: Facts, config: Config, transport: str, examples: Sequence[float]) -> list[float]:
+        """Return the time for which each worker would compute in a step if its speed were 1.
+
+        Args:
+            examples: The size of each worker's local batch.
+        """
+        _, optimizer_s = self.local_seconds(facts, config)
+        fixed_s = LOOP_S + optimizer_s * self.optimizer_share(facts, config, transport)
+        crowding = facts.machines.crowding(config.workers)
+        return [crowding * (fixed_s + self.passes_s(facts, config, count)) for count in examples]
+
+    def passes_s(self, facts: Facts, config: Config, examples: float) -> float:
+        """Return the time of the full model's passes on a local batch of any size, on an idle host."""
+        even = config.batch / self.pattern.workload.num_local_batches(config.workers)
+        profile = facts.profile.scaled(examples / even)
+        return profile.seconds(examples, self.pattern.step_options.accumulate)[0]
 
     def local_seconds(self, facts: Facts, config: Config) -> tuple[float, float]:
         """Return the time of the full model's passes on a local batch, and that of its optimizer, on an idle host."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
@@ -11,13 +12,35 @@ from weft.codecs.selection import format_rate
 from weft.cost import GIGABIT, SOCKET_BYTES_PER_S, UNMEASURED, LinkSpeed
 from weft.machine.resource_limits import MemoryLimits
 
+LIBRARY_BYTES = 300_000_000  # the launcher, and the Python and torch that forked processes share
+PROCESS_BYTES = 150_000_000  # what each forked process adds, if its task imports a library such as transformers
+EQUAL_SPEEDS = 1.25  # speeds that differ by less than this factor count as equal
+
+
+class HostMemory(msgspec.Struct, frozen=True, array_like=True):
+    free_bytes: int = 0  # before any worker starts; 0 if unknown
+    limits: MemoryLimits = MemoryLimits()
+
 
 class WorkerResources(msgspec.Struct, frozen=True, array_like=True):
     """The GPU, speed and memory of one worker."""
 
     gpu: int = 0  # the index of its GPU on its host, in a run on GPUs
     speed: float = 1.0  # relative to the process that the preflight has timed
-    memory_bytes: int | None = None  # the free memory of its GPU, or its share of its host's; None if unknown
+    gpu_bytes: int = 0  # the free memory of its GPU; 0 if unknown, or if the run is on CPUs
+    host: HostMemory | None = None  # None if its host is like the first
+
+
+def equalized(speeds: Sequence[float]) -> list[float]:
+    """Give the speeds that count as equal one value, which is their median."""
+    groups: list[list[float]] = []
+    for speed in sorted(speeds, reverse=True):
+        if not groups or groups[-1][0] > EQUAL_SPEEDS * speed:
+            groups.append([])
+        groups[-1].append(speed)
+    medians = map(statistics.median, groups)
+    median_of = {speed: median for group, median in zip(groups, medians, strict=True) for speed in group}
+    return [median_of[speed] for speed in speeds]
 
 
 class Machines(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,10 +66,7 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
         Args:
             gpus: The GPU of each worker on its host, if it differs from the rank.
         """
-        first = self.workers[0]
-        if self.device == "cpu":
-            first = replace(first, memory_bytes=self.memory_left // max(map(len, hosts)) or None)
-        workers = [replace(first, gpu=gpu) for gpu in gpus or range(sum(map(len, hosts)))]
+        workers = [replace(self.workers[0], gpu=gpu) for gpu in gpus or range(sum(map(len, hosts)))]
         return replace(self, workers=workers, hosts=hosts, between_hosts=between_hosts)
 
     def for_fewer(self, workers: int) -> Machines:
@@ -54,10 +74,22 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
         if self.between_hosts and len(self.hosts) > 1 and workers <= self.per_host:
             return self.on_one_host(workers)
         hosts = [[rank for rank in ranks if rank < workers] for ranks in self.hosts]
-        return replace(self, hosts=[ranks for ranks in hosts if ranks])
+        return replace(self, workers=self.workers[:workers], hosts=[ranks for ranks in hosts if ranks])
 
     def on_one_host(self, workers: int) -> Machines:
-        return replace(self, hosts=[list(range(workers))], between_hosts=False, link=None, named_links={})
+        alone = replace(self, workers=self.workers[:workers], hosts=[list(range(workers))])
+        return replace(alone, between_hosts=False, link=None, named_links={})
+
+    def only(self, ranks: Sequence[int]) -> Machines:
+        """Return the machines of a run that has only the workers ``ranks``, which are numbered from 0 again."""
+        new_rank = {rank: number for number, rank in enumerate(ranks)}
+        hosts = [[new_rank[rank] for rank in each if rank in new_rank] for each in self.hosts]
+        machines = replace(self, workers=list(map(self.worker, ranks)), hosts=[each for each in hosts if each])
+        return machines if len(machines.local_groups) > 1 else machines.on_one_host(len(ranks))
+
+    def worker(self, rank: int) -> WorkerResources:
+        """Return the resources of a worker. One that has not been placed is assumed to be like the first."""
+        return self.workers[rank if rank < len(self.workers) else 0]
 
     @property
     def per_host(self) -> int:
@@ -77,15 +109,35 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
 
     # Memory
 
-    @property
-    def worker_bytes(self) -> int | None:
-        """The memory of the worker that has the least, or None if it is unknown."""
-        return min((each.memory_bytes for each in self.workers if each.memory_bytes), default=None)
+    def host_memory(self, rank: int) -> HostMemory:
+        return self.worker(rank).host or HostMemory(self.memory_left, self.limits)
+
+    def gpu_bytes(self, rank: int) -> int:
+        return self.worker(rank).gpu_bytes
 
     @property
     def gpu_memory_left(self) -> int:
         """The free bytes of the fullest GPU, or 0 if they are unknown or the run is on CPUs."""
-        return 0 if self.device == "cpu" else self.worker_bytes or 0
+        return min(map(self.gpu_bytes, range(len(self.workers))))
+
+    def rooms(self, workers: int) -> list[int]:
+        """Return the bytes that each of ``workers`` workers has for its tensors, with 0 where that is unknown."""
+        sharing = {rank: len(ranks) for ranks in self.hosts for rank in ranks}
+        rooms = []
+        for rank in range(workers):
+            limits = self.cpu_rooms(rank, sharing.get(rank, workers))
+            rooms.append(self.gpu_bytes(rank) or min((max(1, nbytes) for nbytes in limits.values()), default=0))
+        return rooms
+
+    def cpu_rooms(self, rank: int, sharing: int) -> dict[str, int]:
+        """Return what each limit leaves for the tensors of a CPU worker, whose host has ``sharing`` workers."""
+        host = self.host_memory(rank)
+        rooms = {}
+        if self.device == "cpu" and host.free_bytes:
+            rooms["of its machine's free memory"] = (host.free_bytes - LIBRARY_BYTES) // sharing - PROCESS_BYTES
+        if self.device == "cpu" and host.limits.process_bytes:
+            rooms["left under ulimit -d"] = host.limits.process_bytes - host.limits.used_bytes
+        return rooms
 
     def room_for(self, workers: int) -> int:
         """Return the bytes that ``workers`` workers on one host have for their tensors in total, or 0 if unknown."""
@@ -112,14 +164,19 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
         rate = min((speed.bytes_per_s for speed in measured), default=self.assumed_link.bytes_per_s)
         return f"link {format_rate(rate)} {'measured' if measured else 'assumed'}"
 
-    @property
-    def slowest_speed(self) -> float:
-        return min(each.speed for each in self.workers)
+    def speeds(self, workers: int) -> list[float]:
+        return [self.worker(rank).speed for rank in range(workers)]
+
+    def with_speeds(self, speeds: Sequence[float]) -> Machines:
+        return replace(self, workers=[replace(self.worker(rank), speed=speed) for rank, speed in enumerate(speeds)])
+
+    def crowding(self, workers: int) -> float:
+        """Return the factor by which each of ``workers`` is slower because it shares a core."""
+        return max(1.0, self.on_host(workers) / self.cores) if self.device == "cpu" else 1.0
 
     def slowdown(self, workers: int) -> float:
         """Return the factor by which the slowest of ``workers`` computes more slowly than the preflight."""
-        crowding = max(1.0, self.on_host(workers) / self.cores) if self.device == "cpu" else 1.0
-        return crowding / self.slowest_speed
+        return self.crowding(workers) / min(self.speeds(workers))
 
     @property
     def has_spare_cores(self) -> bool:

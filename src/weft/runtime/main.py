@@ -106,7 +106,7 @@ def with_gpu_memory(facts: Facts) -> Facts:
     """Add the GPU's free memory. What this process has reserved is free again before the workers start."""
     if facts.machines.device != "cuda":
         return facts
-    worker = WorkerResources(memory_bytes=GpuMemory.read().room)
+    worker = WorkerResources(gpu_bytes=GpuMemory.read().room)
     return msgspec.structs.replace(facts, machines=msgspec.structs.replace(facts.machines, workers=[worker]))
 
 

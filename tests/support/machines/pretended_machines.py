@@ -64,7 +64,7 @@ def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, gpu_memory
 
     with ExitStack() as patches:
         for target, name, value in [
-            (Machines, "gpu_memory_left", gpu_memory_left),  # a limit for each worker, although it has no GPU
+            (Machines, "gpu_bytes", lambda *_: gpu_memory_left),  # a limit for each worker, although it has no GPU
             (LocalSession, "place", on_hosts),
             (LocalSession, "start_check", check_once),
             (LocalSession, "spans_hosts", property(lambda session: len(session.hosts) > 1)),

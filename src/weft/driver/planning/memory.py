@@ -8,12 +8,10 @@ from dataclasses import dataclass
 from weft.clusters.base import Session
 from weft.config import Config
 from weft.engine.facts import Facts, ModelFacts
-from weft.engine.machines import Machines
+from weft.engine.machines import LIBRARY_BYTES, PROCESS_BYTES, Machines
 from weft.engine.pattern import Pattern, enumerate_processes
 from weft.report.formatting import format_bytes
 
-LIBRARY_BYTES = 300_000_000  # the launcher, and the Python and torch that forked processes share
-PROCESS_BYTES = 150_000_000  # what each forked process adds, if its task imports a library such as transformers
 STEP = "optimizer step"
 
 
@@ -95,12 +93,8 @@ def worker_room(facts: Facts, config: Config) -> tuple[int, str]:
     """Return the bytes that a worker has for its tensors, or 0 if that is unknown, and words that name the limit."""
     if facts.machines.device != "cpu":
         return facts.machines.gpu_memory_left, "free on its GPU"
-    workers = _local_workers(facts.machines, config)
-    rooms = [
-        ((facts.machines.memory_left - LIBRARY_BYTES) // workers - PROCESS_BYTES, "of its machine's free memory"),
-        (facts.machines.limits.process_bytes - facts.machines.limits.used_bytes, "left under ulimit -d"),
-    ]
-    return min((room for room in rooms if room[0] > 0), default=(0, ""))
+    rooms = facts.machines.cpu_rooms(0, _local_workers(facts.machines, config))
+    return min(((nbytes, limit) for limit, nbytes in rooms.items() if nbytes > 0), default=(0, ""))
 
 
 def _table_shortage(

@@ -135,7 +135,7 @@ def pass_seconds(split: ModelSplit, unsplit_s: float) -> dict[str, float]:
         return {"computing": share * unsplit_s}
 
     simulation = split.planner.simulate(split.chosen)
-    factor = 1 / facts.machines.slowest_speed
+    factor = 1 / min(facts.machines.speeds(split.layout.world))
     if facts.machines.between_hosts and facts.machines.device == "cpu":
         factor *= PIPELINE_SLOWDOWN
     busy_s = max(simulation.busy_s)

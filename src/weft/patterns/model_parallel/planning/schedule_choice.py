@@ -327,7 +327,7 @@ class ScheduleInputs:
         self.speed = speed or machines.assumed_link
         self.cores = machines.cores
         self.per_host = machines.per_host
-        self.memory_bytes = machines.worker_bytes or math.inf
+        self.memory_bytes = min(machines.rooms(len(machines.workers))) or math.inf
 
         #: The fractions of the measured time and activations that remain on one tensor-parallel worker.
         self.time_share = 1.0
