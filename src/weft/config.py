@@ -105,6 +105,16 @@ class Measurements(
         return LinkSpeed(self.latency_s, self.bytes_per_s) if self.bytes_per_s else None
 
 
+class Switch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A change that ``--pattern auto`` has made during training."""
+
+    step: int
+    to: str  # the new layout, batch sizes or stages
+    reason: str
+    step_s_before: float  # as measured
+    predicted_step_s: float
+
+
 class AutoLayout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The state of ``--pattern auto``. The config's pattern, options and workers are those of the chosen layout."""
 
@@ -113,7 +123,10 @@ class AutoLayout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     name: str = ""  # of the layout
     hosts: list[int] = []  # the workers on each of the hosts for which it was chosen; empty until it is
     step_s: float = 0.0  # its predicted step time, or 0 if the options have changed since
-    failed: dict[str, str] = {}  # the layouts that have failed before their first step, with the reason
+    failed: dict[str, str] = {}  # the layouts and switches that have failed, with the reason
+    idle: list[int] = []  # the positions of the hosts that it does not use
+    speeds: list[float] = []  # of the workers for which it was planned; only their ratios have a meaning
+    switches: list[Switch] = []  # of all launches
 
 
 class Sampling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -234,9 +247,20 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self.auto.workers if self.auto else self.workers
 
     @property
+    def idle_hosts(self) -> tuple[int, ...]:
+        """The positions of the hosts that ``--pattern auto`` does not use."""
+        if self.auto is None or self.workers == self.auto.workers:
+            return ()
+        return tuple(self.auto.idle or range(1, len(self.auto.hosts)))  # earlier releases always used the first
+
+    @property
     def is_on_one_host(self) -> bool:
-        """Whether ``--pattern auto`` leaves the other hosts idle."""
-        return self.workers < self.available_workers
+        """Whether ``--pattern auto`` leaves all hosts but one idle."""
+        return self.auto is not None and 0 < len(self.idle_hosts) == len(self.auto.hosts) - 1
+
+    @property
+    def is_balanced_by_weft(self) -> bool:
+        return self.balance == "auto" and "balance" in self.defaulted
 
     @property
     def pipeline_choice(self) -> PipelineChoice | None:

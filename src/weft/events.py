@@ -166,6 +166,8 @@ class TicksPayload(TypedDict):
     messages: float
     sent: NotRequired[Counts]  # bytes by group, for a process in several groups
     staleness: NotRequired[Counts]  # the aggregated gradients by their age in updates
+    #: Under ``--pattern auto``, the examples that this worker loaded, and their tensors' elements. It is not logged.
+    inputs: NotRequired[tuple[int, int]]
 
 
 class LossPayload(TypedDict):
@@ -289,6 +291,7 @@ class WitnessPayload(TypedDict):
     draws: str
     is_full_precision: NotRequired[bool]
     total_steps: NotRequired[int]
+    batch_size: NotRequired[int]
     why_no_loss: str
 
 
@@ -469,6 +472,23 @@ class ResizedPayload(TypedDict):
     before: int
     reason: str
     notes: list[str]  # on any state that is dropped
+
+
+class SwitchingPayload(TypedDict):
+    """The workers answer the launcher's request for a switch. The launcher does not log this event."""
+
+    refusal: str  # why they continue, or "" if they have saved and will exit
+
+
+class SwitchedPayload(TypedDict):
+    """``--pattern auto`` continues with another layout, other local batch sizes or other stages."""
+
+    step: int
+    to: str
+    reason: str
+    step_s_before: float  # 0 if no step was measured
+    predicted_step_s: float
+    workers: int
 
 
 class FaultPayload(TypedDict):

@@ -58,7 +58,7 @@ class LayoutPlan(msgspec.Struct, frozen=True, kw_only=True):
     job_s: float  # the time of all remaining steps, validations and saves
     memory_bytes: int  # of one worker; 0 if it has had no preflight, so that the times are lower bounds
     fits: bool
-    is_timed: bool  # step_s was measured in a trial
+    is_timed: bool = False  # an earlier release has measured step_s in a trial
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,6 +68,7 @@ class Decision(msgspec.Struct, frozen=True, kw_only=True):
     layouts: list[LayoutPlan]  # the chosen one comes first
     idle_hosts: int
     is_untested: bool  # the predictions are for GPUs
+    idle_names: list[str] = []  # empty if only the first host trains
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):

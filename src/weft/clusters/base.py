@@ -10,7 +10,7 @@ import importlib
 import sys
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal, Self
@@ -140,6 +140,7 @@ class ProcessHandle(ABC):
     spec: MemberSpec
     last_call: LastCall | None = None
     is_leaving = False  # set before a stop request that the run's other machines must not follow
+    is_switch_requested = False  # set by the launcher under --pattern auto, and cleared by the process
 
     @abstractmethod
     def send(self, message: dict[str, Any]) -> None:
@@ -330,11 +331,11 @@ class Session(ABC):
     hash_seed: int | None = None  # PYTHONHASHSEED of the processes; None means random
 
     def place(
-        self, workers: int, servers: int = 0, replicas: int = 1, one_host: bool = False
+        self, workers: int, servers: int = 0, replicas: int = 1, idle: Collection[int] = ()
     ) -> tuple[list[str], list[str]]:
         """Assign a run's processes to hosts. Return each one's host name, unless all are here, and any warnings.
 
-        The workers are spread over all hosts, unless ``one_host`` is set.
+        The workers are spread over the hosts that have room for any, except those at the positions ``idle``.
         """
         self.hosts = (tuple(range(workers)),)
         return [], []

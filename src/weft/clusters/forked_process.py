@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
 STOP = signal.SIGRTMIN  # schedulers and users' scripts use SIGUSR1 and SIGUSR2
 LEAVE = signal.SIGRTMAX - 2
+SWITCH = signal.SIGRTMAX - 3
 
 
 class ForkedProcessHandle(ProcessHandle):
@@ -63,6 +64,8 @@ class ForkedProcessHandle(ProcessHandle):
         self._stop = False
         signal.signal(STOP, self._on_stop)
         signal.signal(LEAVE, self._on_leave)
+        signal.signal(SWITCH, self._on_switch)
+        signal.siginterrupt(SWITCH, False)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, {STOP, LEAVE})
         deadline_s = max((transport.spec.deadline_s for transport in transports), default=0.0)
         signal.signal(EXTEND, lambda *_: GRACE.extend(deadline_s))
@@ -77,6 +80,9 @@ class ForkedProcessHandle(ProcessHandle):
 
     def _on_leave(self, *_: object) -> None:
         self.is_leaving = True
+
+    def _on_switch(self, *_: object) -> None:
+        self.is_switch_requested = True
 
     def send(self, message: dict[str, Any]) -> None:
         with self._sending:

@@ -50,12 +50,12 @@ def equal_batch_sizes(batch: int, world: int) -> tuple[int, ...]:
     return tuple(batch * (r + 1) // world - batch * r // world for r in range(world))
 
 
-def best_batch_sizes(workers: TimingModel, batch: int, least: int = 1) -> tuple[int, ...]:
+def best_batch_sizes(workers: TimingModel, batch: int, least: int = 1, most: Sequence[int] = ()) -> tuple[int, ...]:
     """Return the local batch sizes that minimize the slowest worker's time.
 
-    The sizes sum to ``batch``, and each is at least ``least``. Examples are assigned one by one to the worker that
-    would finish soonest with one more example. This greedy choice is optimal because a worker's time grows with its
-    batch size.
+    The sizes sum to ``batch``, and each is at least ``least``. ``most`` holds an optional limit for each worker.
+    Examples are assigned one by one to the worker that would finish soonest with one more example. This greedy choice
+    is optimal because a worker's time grows with its batch size.
     """
     world = len(workers.fixed)
     if batch < least * world:
@@ -64,19 +64,27 @@ def best_batch_sizes(workers: TimingModel, batch: int, least: int = 1) -> tuple[
             f"{least}."
         )
     shares = [least] * world
-    costs = list(zip(workers.fixed, workers.per_example, strict=True))
-    queue = [(a + (least + 1) * b, r) for r, (a, b) in enumerate(costs)]
+
+    def next_s(r: int) -> float:
+        is_full = bool(most) and shares[r] >= most[r]
+        return math.inf if is_full else workers.fixed[r] + workers.per_example[r] * (shares[r] + 1)
+
+    queue = [(next_s(r), r) for r in range(world)]
     heapq.heapify(queue)
     for _ in range(batch - least * world):
         _, r = queue[0]
         shares[r] += 1
-        a, b = costs[r]
-        heapq.heapreplace(queue, (a + b * (shares[r] + 1), r))
+        heapq.heapreplace(queue, (next_s(r), r))
     return tuple(shares)
 
 
 def decide(
-    shares: Sequence[int], older: Sequence[float], newer: Sequence[float], fixed: Sequence[float], least: int = 1
+    shares: Sequence[int],
+    older: Sequence[float],
+    newer: Sequence[float],
+    fixed: Sequence[float],
+    least: int = 1,
+    most: Sequence[int] = (),
 ) -> Rebalancing | None:
     """Propose new local batch sizes, or return None if they would not speed up the slowest worker enough.
 
@@ -89,10 +97,11 @@ def decide(
         newer: Seconds per step of each rank in the second window.
         fixed: Estimated seconds per step of each rank that do not depend on the batch size.
         least: Minimum local batch size.
+        most: Maximum local batch size of each rank, if there is one.
     """
     seconds = [(a + b) / 2 for a, b in zip(older, newer, strict=True)]
     both, *each = (TimingModel.seen(shares, s, fixed) for s in (seconds, older, newer))
-    proposed = best_batch_sizes(both, sum(shares), least)
+    proposed = best_batch_sizes(both, sum(shares), least, most)
     if any(seen.slowest_s(proposed) > (1 - GAIN) * seen.slowest_s(shares) for seen in each):
         return None
     return Rebalancing(proposed, _reason(shares, proposed, seconds, both.slowest_s(shares), both.slowest_s(proposed)))
@@ -139,11 +148,19 @@ class Balancer:
     """A load balancer that adapts local batch sizes to measured step times.
 
     All ranks must call ``observe`` with the same values after each step.
+
+    Args:
+        least: The minimum local batch size.
+        most: The maximum for each rank, if there is one. They must add up to at least ``batch``.
+        first: The sizes to begin with. By default, they are equal.
     """
 
-    def __init__(self, batch: int, world: int, least: int = 1) -> None:
-        self.shares = equal_batch_sizes(batch, world)
-        self.least = min(least, *self.shares)
+    def __init__(
+        self, batch: int, world: int, least: int = 1, most: Sequence[int] = (), first: Sequence[int] = ()
+    ) -> None:
+        self.shares = tuple(first) or equal_batch_sizes(batch, world)
+        self.least = min(least, batch // world)
+        self.most = most
         self._fixed = [0.0] * world
         self._before: tuple[Sequence[int], Sequence[float]] | None = None  # sizes and times before the last change
         self._window: list[Sequence[float]] = []  # one row per step, with the seconds of each rank
@@ -160,12 +177,13 @@ class Balancer:
         older, newer = (
             [statistics.median(c) for c in zip(*half)] for half in (self._window[:HALF], self._window[HALF:])
         )
-        self._window = []
+        self._window = self._window[HALF:]
         if self._before is not None:
             self._fixed = estimate_fixed_costs(self._fixed, self._before, (self.shares, older))
             self._before = None
-        decision = decide(self.shares, older, newer, self._fixed, self.least)
+        decision = decide(self.shares, older, newer, self._fixed, self.least, self.most)
         if decision is not None:
+            self._window = []
             self._before = (self.shares, newer)
             self.shares = decision.shares
             self._warm = False
@@ -182,8 +200,10 @@ class Balancer:
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Restore the state, unless it was saved with a different world size or global batch size."""
+        """Restore the state, unless it was saved with another world size or global batch size, or no longer fits."""
         if len(state["shares"]) != len(self.shares) or sum(state["shares"]) != sum(self.shares):
+            return
+        if any(size > most for size, most in zip(state["shares"], self.most)):
             return
         self.shares = tuple(state["shares"])
         self._fixed = list(state["fixed"])

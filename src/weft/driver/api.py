@@ -26,7 +26,7 @@ from weft.driver.resume_request import cluster_to_resume_on, resumed_config, res
 from weft.driver.unknown_arguments import explains_unknown_arguments
 from weft.engine.pattern import Pattern
 from weft.errors import RunFolderError
-from weft.job.fitted_settings import DEFAULT_PATTERN
+from weft.job.fitted_settings import DEFAULT_BALANCE, DEFAULT_PATTERN
 from weft.job.pattern_references import earlier_pattern
 from weft.job.references import make_task_ref
 from weft.job.result import RunResult
@@ -60,7 +60,7 @@ def run(
     dtype: str = "auto",
     device: str = "auto",
     partition: str = "shuffle",
-    balance: str = "none",
+    balance: str = DEFAULT_BALANCE,
     link: str = "auto",
     port: int = 0,
     collective: str = "auto",
@@ -119,6 +119,7 @@ def run(
         device: "auto", "cpu" or "cuda".
         partition: How examples are assigned to workers, such as "shuffle" or "dirichlet:0.3".
         balance: "auto" sizes each local batch by the worker's measured speed. The update stays the same.
+            Unless it is passed, ``pattern="auto"`` turns it on for unequal workers.
         link: The transport: "auto", "shm", "tcp", "gloo" or "nccl".
         port: With ``link="tcp"``, worker r listens on ``port + r``. 0 picks free ports.
         collective: The all-reduce algorithm over TCP: "direct", "tree", "ring", "halving" or "auto".

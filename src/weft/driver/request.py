@@ -17,7 +17,7 @@ from weft.data.partition import parse as parse_partitioner
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.job import validation
-from weft.job.fitted_settings import defaulted_settings
+from weft.job.fitted_settings import DEFAULT_BALANCE, Default, defaulted_settings
 from weft.job.layouts import ALLREDUCE, undecided
 from weft.job.pattern_references import name_pattern
 from weft.job.references import make_task_ref
@@ -60,6 +60,10 @@ def make_config(
         raise ConfigError(f"batch={batch} is invalid. Use an integer of 1 or more.")
     settings |= stored_settings(settings)
     settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
+    defaulted = defaulted_settings(pattern, options)
+    if isinstance(settings.get("balance"), Default | None):
+        settings["balance"] = str(DEFAULT_BALANCE)
+        defaulted.append("balance")
     place = pick_cluster(cluster, settings.get("hosts"))
     settings |= layout(place, workers, settings)
     config = Config(
@@ -67,7 +71,7 @@ def make_config(
         batch=batch or 0,
         pattern=str(name),
         pattern_options=options,
-        defaulted=defaulted_settings(pattern, options),
+        defaulted=defaulted,
         cluster=place.name,
         grain_bytes=GRAIN_BYTES,
         **COMPATIBILITY_FLAGS,

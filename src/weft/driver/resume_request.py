@@ -17,7 +17,7 @@ from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible
 from weft.job import validation
 from weft.job.fitted_settings import after_resume, step_options_in
-from weft.job.layouts import ALLREDUCE, check_exact, undecided
+from weft.job.layouts import ALLREDUCE, check_exact, undecided, without_automatic_balance
 from weft.job.pattern_references import name_pattern
 from weft.job.references import make_task_ref
 from weft.patterns import registry
@@ -71,7 +71,7 @@ def resumed_config(
         settings = {**settings, "workers": config.workers}
         pattern = None
     else:
-        config = msgspec.structs.replace(config, auto=None)
+        config = msgspec.structs.replace(without_automatic_balance(config), auto=None)
     if pattern is None and not pattern_options and settings.get("workers", config.workers) != config.workers:
         pattern_options = registry.pattern_of(config).options_for(settings["workers"])
     config, notes = with_pattern(config, pattern, pattern_options, earlier)

@@ -76,6 +76,7 @@ class Context:
     run_dir: str = ""
     save_every: int = 0  # 0 saves only at the end
     snapshot_due: Callable[[], bool] = lambda: False  # whether this process asks for an adaptive save
+    switch_requested: Callable[[], bool] = lambda: False  # by the launcher, under --pattern auto
     write_slices: Callable[[str, list[Slice]], list[Part]] | None = None  # see DELEGATED
     pause_at: int = 0  # the step at which to save, evaluate and stop; 0 for never
     failed_step: int = 0  # see Job.failed_step
@@ -126,11 +127,15 @@ class StepReport:
         losses: The loss summed over each local batch, for the ranks whose gradients were averaged together.
         weights: The ``Task.num_examples`` count of each of those local batches.
         examples: The total number of examples that all ranks sampled in this step.
+        own_examples: The examples that this process loaded, with ``own_elements`` tensor elements. Both are counted
+            only under ``--pattern auto``.
     """
 
     losses: list[float] = field(default_factory=list)
     weights: list[float] = field(default_factory=list)
     examples: int = 0
+    own_examples: int = 0
+    own_elements: int = 0
     data_s: float = 0.0
     compute_s: float = 0.0
     exchange_s: float = 0.0
@@ -207,5 +212,7 @@ class SafePoint:
     must_save: bool = False
     on_end: Callable[[], None] | None = None
     snapshot: bool = False  # all processes agreed to take an adaptive save
+    #: Set if all processes have seen a request for a switch. It is a collective that returns why they refuse, or "".
+    switch: Callable[[], str] | None = None
     why_ended: str = ""  # why the role ended before the last step, if it did
     witness: Callable[[], AbstractContextManager[None]] = nullcontext

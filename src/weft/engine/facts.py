@@ -261,6 +261,7 @@ class StepProfile(msgspec.Struct, frozen=True, kw_only=True):
     optimizer_s: float = 0.0  # the optimizer's part of step_s
     loading_s: float = 0.0  # the time to load the local batch, which step_s excludes
     step_cost: StepCost | None = None  # step time as a function of batch size
+    first_pass_s: float = 0.0  # the trial step's passes once they are warm, to compare the hosts' speeds
     first_loss: float = 0.0  # of the trial step, to compare the hosts; not measured on private data
     loss_examples: int = 0  # the size of its batch
     loss_rounding: float = 0.0  # its relative change that rounding can explain; measured only for that comparison

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import statistics
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -61,13 +61,18 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
     named_links: Mapping[str, LinkSpeed] = {}  # those of ``Placement.links_to_measure``
 
     def placed(self, hosts: Sequence[Sequence[int]], between_hosts: bool, gpus: Sequence[int] = ()) -> Machines:
-        """Return the machines with the ranks ``hosts``. Each worker is assumed to be like the first.
+        """Return the machines with the ranks ``hosts``. All hosts are assumed to be like this one.
 
         Args:
             gpus: The GPU of each worker on its host, if it differs from the rank.
         """
-        workers = [replace(self.workers[0], gpu=gpu) for gpu in gpus or range(sum(map(len, hosts)))]
+        workers = self.workers_on(gpus or range(sum(map(len, hosts))))
         return replace(self, workers=workers, hosts=hosts, between_hosts=between_hosts)
+
+    def workers_on(self, gpus: Iterable[int]) -> list[WorkerResources]:
+        """Return a worker for each of these GPUs of a preflight's host. An unknown GPU is like the preflight's."""
+        known = {each.gpu: each for each in self.workers}
+        return [known.get(gpu) or replace(self.workers[0], gpu=gpu) for gpu in gpus]
 
     def for_fewer(self, workers: int) -> Machines:
         """Return the machines of a run with only ``workers`` workers, on one host if it has that many."""

@@ -17,11 +17,12 @@ RUN_SETTINGS = ("pattern", "eval_batch")
 ISLAND = "within"  # the option that holds them under local SGD
 
 
-class DefaultPattern(str):
-    """The name of a pattern that the user has not chosen."""
+class Default(str):
+    """The value of a setting that the user has not chosen."""
 
 
-DEFAULT_PATTERN: str = DefaultPattern("allreduce")
+DEFAULT_PATTERN: str = Default("allreduce")
+DEFAULT_BALANCE: str = Default("none")
 
 
 def step_options_in(options: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -34,7 +35,7 @@ def step_options_in(options: Mapping[str, Any]) -> Mapping[str, Any]:
 
 def defaulted_settings(pattern: Pattern | str, options: Mapping[str, Any]) -> list[str]:
     """Return ``Config.defaulted`` for a user's ``pattern`` argument, whose stored options are ``options``."""
-    if isinstance(pattern, DefaultPattern):
+    if isinstance(pattern, Default):
         return ["pattern"]
     if not isinstance(pattern, Pattern):
         return []
@@ -50,7 +51,7 @@ def after_resume(
     config: Config, pattern: Pattern | str | None, options: Mapping[str, Any], settings: Collection[str]
 ) -> Config:
     """Record what the arguments of a resume set. ``config`` already has the new pattern and its options."""
-    kept = {"eval_batch"} - {*settings}
+    kept = {"eval_batch", "balance"} - {*settings}
     if pattern is None:
         kept.add("pattern")
     if not isinstance(pattern, Pattern):  # an instance replaces all options

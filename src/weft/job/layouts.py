@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping, Sequence
+import itertools
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from msgspec.structs import replace
@@ -29,6 +30,7 @@ class Layout(NamedTuple):
     Attributes:
         keeps_batches: Whether each call of the loss gets the same examples as under ``allreduce`` on all workers.
         slower_than: A layout that is never slower, but needs more memory.
+        idle: The positions of the hosts that get no workers.
     """
 
     name: str
@@ -37,21 +39,67 @@ class Layout(NamedTuple):
     options: Mapping[str, Any] = {}
     keeps_batches: bool = True
     slower_than: str = ""
+    idle: tuple[int, ...] = ()
 
 
-def layouts_for(hosts: Sequence[int]) -> list[Layout]:
-    """Return the candidates for hosts with these numbers of workers. ``allreduce`` on all of them comes first."""
-    workers = sum(hosts)
-    layouts = [Layout(ALLREDUCE, "allreduce", workers)]
-    if len(hosts) > 1:
-        layouts.append(Layout(ONE_HOST, "allreduce", hosts[0], keeps_batches=False))
-    layouts.append(Layout("pipeline", "pipeline", workers, keeps_batches=False))
-    layouts += _sharded("sharded", workers, {})
-    if len(hosts) > 1 and len(set(hosts)) == 1 and hosts[0] > 1:
-        mesh = {"pipeline": len(hosts), "data": hosts[0], "outermost": "pipeline"}
-        layouts.append(Layout("mesh", "mesh", workers, mesh, keeps_batches=False))
-        layouts += _sharded("sharded in each host", workers, {"replicas": len(hosts)})
+def layouts_for(hosts: Sequence[int], speeds: Sequence[float] = (), idle: Collection[int] = ()) -> list[Layout]:
+    """Return the candidates for hosts with these numbers of workers. ``allreduce`` on all active ones comes first.
+
+    Args:
+        speeds: Those of the active hosts' workers, unless they are equal.
+        idle: The hosts that no candidate may use.
+    """
+    active = [host for host in range(len(hosts)) if host not in idle]
+    remaining = iter(speeds)
+    speed_of = {host: min(itertools.islice(remaining, hosts[host]), default=1.0) for host in active}
+    by_speed = sorted(active, key=speed_of.__getitem__, reverse=True)
+
+    layouts = _layouts_on(hosts, active)
+    if len(active) > 1:
+        layouts[1:1] = _layouts_on(hosts, by_speed[:1])
+
+    # Of the ways to leave out the slower hosts, consider the one that is fastest with equal local batches.
+    workers = list(itertools.accumulate(hosts[host] for host in by_speed))
+    lasts = [k for k in range(1, len(active) - 1) if speed_of[by_speed[k]] > speed_of[by_speed[k + 1]]]
+    if lasts:
+        last = max(lasts, key=lambda k: workers[k] * speed_of[by_speed[k]])
+        layouts += _layouts_on(hosts, by_speed[: last + 1])
     return layouts
+
+
+def _layouts_on(hosts: Sequence[int], used: Collection[int]) -> list[Layout]:
+    idle = tuple(sorted(set(range(len(hosts))).difference(used)))
+    sizes = [hosts[host] for host in used]
+    workers = sum(sizes)
+    if idle and len(used) == 1:
+        return [Layout(ONE_HOST, "allreduce", workers, keeps_batches=False, idle=idle)]
+
+    layouts = [Layout(ALLREDUCE, "allreduce", workers), Layout("pipeline", "pipeline", workers, keeps_batches=False)]
+    layouts += _sharded("sharded", workers, {})
+    if len(sizes) > 1 and len(set(sizes)) == 1 and sizes[0] > 1:
+        mesh = {"pipeline": len(sizes), "data": sizes[0], "outermost": "pipeline"}
+        layouts.append(Layout("mesh", "mesh", workers, mesh, keeps_batches=False))
+        layouts += _sharded("sharded in each host", workers, {"replicas": len(sizes)})
+    if not idle:
+        return layouts
+    where = f" on {len(used)} of {len(hosts)} hosts"
+    return [
+        each._replace(
+            name=each.name + where,
+            keeps_batches=False,
+            slower_than=each.slower_than and each.slower_than + where,
+            idle=idle,
+        )
+        for each in layouts
+    ]
+
+
+def ranks_in(layout: Layout, config: Config) -> list[int]:
+    """Return the ranks that the workers of ``layout`` have under ``config``, which must use all of its hosts."""
+    assert config.auto is not None
+    idle_now, idle_then = set(config.idle_hosts), set(layout.idle)
+    hosts = [host for host, workers in enumerate(config.auto.hosts) if host not in idle_now for _ in range(workers)]
+    return [rank for rank, host in enumerate(hosts) if host not in idle_then]
 
 
 def _sharded(name: str, workers: int, options: Mapping[str, Any]) -> list[Layout]:
@@ -116,25 +164,33 @@ def config_for(layout: Layout, config: Config) -> Config:
     )
 
 
-def in_layout(config: Config, layout: Layout, hosts: Sequence[int]) -> Config:
-    """Return the config of a run in ``layout``. Raise ConfigError if that conflicts with one of the user's settings."""
+def in_layout(config: Config, layout: Layout, hosts: Sequence[int], speeds: Sequence[float] = ()) -> Config:
+    """Return the config of a run in ``layout``. Raise ConfigError if that conflicts with one of the user's settings.
+
+    ``speeds`` are those of the layout's workers, if they are known.
+    """
     assert config.auto is not None
     own = config.auto.options
     if conflicts := sorted(own.keys() & layout.options.keys()):
         raise ConfigError(f"You have set {' and '.join(conflicts)}.")
     if layout.workers < min(config.min_workers, config.available_workers):
         raise ConfigError(f"It has fewer workers than --min-workers {config.min_workers}.")
+    auto = replace(config.auto, name=layout.name, hosts=list(hosts), idle=list(layout.idle), speeds=list(speeds))
     config = replace(
-        without_fitted(config),
+        without_automatic_balance(without_fitted(config)),
         pattern=layout.pattern,
         pattern_options={**own, **layout.options},
         workers=layout.workers,
-        defaulted=["pattern"],
+        defaulted=["pattern", *{"balance"}.intersection(config.defaulted)],
         measured=None,
-        auto=replace(config.auto, name=layout.name, hosts=list(hosts), step_s=0.0),
+        auto=replace(auto, step_s=0.0),
     )
     validation.check(config)
     return config
+
+
+def without_automatic_balance(config: Config) -> Config:
+    return replace(config, balance="none") if config.is_balanced_by_weft else config
 
 
 def undecided(config: Config, options: Mapping[str, Any], workers: int) -> Config:
@@ -148,7 +204,8 @@ def undecided(config: Config, options: Mapping[str, Any], workers: int) -> Confi
         ConfigError: If no layout accepts the settings.
     """
     check_exact(options)
-    config = replace(config, auto=AutoLayout(options=dict(options), workers=workers))
+    switches = config.auto.switches if config.auto else []
+    config = replace(config, auto=AutoLayout(options=dict(options), workers=workers, switches=switches))
     errors = []
     for layout in layouts_for([workers]):
         try:
@@ -178,8 +235,9 @@ def layout_flags(config: Config) -> str:
     """Return the flags that give a run's layout without ``--pattern auto``, besides the user's own options."""
     assert config.auto is not None
     options = {name: value for name, value in config.pattern_options.items() if name not in config.auto.options}
-    workers = {"workers": config.workers} if config.is_on_one_host else {}
-    return format_arguments({"pattern": config.pattern, **workers, "pattern_options": options})
+    workers = {"workers": config.workers} if config.idle_hosts else {}
+    balance = {"balance": config.balance} if config.is_balanced_by_weft else {}
+    return format_arguments({"pattern": config.pattern, **workers, **balance, "pattern_options": options})
 
 
 def build_pattern(name: str, options: Mapping[str, Any]) -> Pattern:

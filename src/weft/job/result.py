@@ -55,7 +55,10 @@ class RunResult:
             It is empty for scripts and for runs that an earlier version finished.
         fitted: The arguments of ``weft.run`` that Weft has changed to fit the run in memory. Pass them next time.
         layout: With ``pattern="auto"``, the ``name`` of the chosen layout, the ``flags`` that repeat it, and its
-            ``predicted_step_s`` and measured ``step_s``.
+            ``predicted_step_s`` and measured ``step_s``. ``switches`` lists the changes during training, each with its
+            ``step``, target (``to``), ``reason``, ``step_s_before`` and ``predicted_step_s``. ``is_bit_reproducible``
+            is False after a switch or with balanced local batches: the flags then give an equivalent model, but not
+            the same bits.
         start_timeline: The phases of the latest launch up to the end of its first step, in the order in which they
             began. Each has a ``"process"``, a ``"phase"``, and ``"begin_s"`` and ``"end_s"`` since the launch.
 

@@ -42,11 +42,13 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     key: str = ""  # set by the agent: the path of the run's key file on its host
     per_host: int = 1  # the largest number of workers on one host
     gpu: int = 0  # the GPU that a preflight uses
+    host_gpus: list[int] = []  # those of all workers on its host, whose memory it reads
     shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
     is_checked: bool = False  # see Session.is_task_checked
     stands_by: bool = False  # the worker loads its data, and then waits for its real job
     is_timed: bool = True  # False for the check of a host, on which no plan is based
     measures_rounding: bool = False  # see PreflightRequest
+    measures_speed: bool = False  # likewise
     takes_faults: bool = False  # see Session.takes_faults
     pause_at: int = 0  # the step at which the run saves, evaluates and stops; 0 for none
     failed_step: int = 0  # the step that ran out of memory, if it is still to be repeated with new micro-batches

@@ -21,12 +21,13 @@ class GpuMemory(NamedTuple):
     reserved: int
 
     @classmethod
-    def read(cls) -> GpuMemory:
-        """Read the current GPU."""
+    def read(cls, index: int | None = None) -> GpuMemory:
+        """Read a GPU, by default the current one. This creates a context on it."""
         import torch
 
-        free, total = torch.cuda.mem_get_info()
-        return cls(gpu_name(torch.cuda.current_device()), total, free, torch.cuda.memory_reserved())
+        index = torch.cuda.current_device() if index is None else index
+        free, total = torch.cuda.mem_get_info(index)
+        return cls(gpu_name(index), total, free, torch.cuda.memory_reserved(index))
 
     @property
     def room(self) -> int:

@@ -40,6 +40,7 @@ class RunSetup:
     can_balance: bool = False  # both the pattern and the partition support balancing
     can_use_loaders: bool = False
     can_use_auto: bool = False  # --pattern auto
+    host_names: Sequence[str] = ()  # by rank, unless all workers are on this host
     saving_s: float = 0.0  # time that worker 0 spent writing checkpoints while the others waited
     is_script: bool = False  # a script controls its own batch size and data loading
 
@@ -54,6 +55,7 @@ class RunSetup:
 class Diagnosis(NamedTuple):
     kind: str  # compute, loading, waiting, latency, bandwidth, exchanges, saving, nothing
     text: str
+    straggler: str = ""  # the worker that computes more slowly than the others
 
 
 class _StepProfile(NamedTuple):
@@ -142,10 +144,12 @@ def _waiting(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
     remedy = (
         _balance_remedy(setup, slowest) or f" Stop other work on worker {slowest}'s machine, or remove that worker."
     )
+    worker = f"worker {slowest} on {setup.host_names[slowest]}" if setup.host_names else f"worker {slowest}"
     return Diagnosis(
         "waiting",
-        f"waiting for worker {slowest}: it computes for {_ms(slow.own)} per step and the others for {_ms(usual)}, so "
-        f"{share:.0%} of the time is spent waiting.{remedy}",
+        f"waiting for {worker}: it computes for {_ms(slow.own)} per step and the others for {_ms(usual)}, so "
+        f"{share:.0%} of the time is spent waiting.{_auto(setup)}{remedy}",
+        straggler=worker,
     )
 
 

@@ -43,6 +43,7 @@ GLYPHS = {
     "stopped": "■",
     "view": "⇄",
     "resized": "⇄",
+    "switched": "⇄",
     "warning": "!",
     "finished": "✓",
     "saved": "▾",

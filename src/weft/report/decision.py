@@ -7,14 +7,16 @@ from typing import Any
 
 from weft.plan import Decision, LayoutPlan
 from weft.report.formatting import format_bytes, format_seconds
-from weft.utils.name_lists import counted
+from weft.utils.name_lists import abbreviate_names, counted
 
 
 def decision_lines(decision: Decision) -> list[str]:
     """Return a line about the choice, and one for each candidate. Candidates with the same reason share a line."""
     head = f"Chose {decision.layouts[0].name}. To repeat this choice, use {decision.flags}"
-    if decision.idle_hosts:
-        idle = counted(decision.idle_hosts, "host")
+    idle = counted(decision.idle_hosts, "host")
+    if decision.idle_names:
+        head += f" without {abbreviate_names(decision.idle_names)}. It leaves {idle} idle"
+    elif decision.idle_hosts:
         head += f" on the first host, without --hosts or torchrun. It leaves {idle} idle"
     lines = [f"{head}."]
     by_outcome: dict[str, list[str]] = {}
@@ -40,4 +42,8 @@ def describe_layout(layout: Mapping[str, Any]) -> str:
     """Compare the predicted step time in ``RunResult.layout`` with the measured one."""
     seconds = {"measured": layout["step_s"], "predicted": layout["predicted_step_s"]}
     times = ", ".join(f"{format_seconds(value)} {kind}" for kind, value in seconds.items() if value)
-    return f"{layout['name']} · per step {times}" if times else layout["name"]
+    parts = [layout["name"], times and f"per step {times}"]
+    if switches := layout.get("switches"):
+        steps = ", ".join(str(each["step"]) for each in switches)
+        parts.append(f"switched after step {steps}, so the model is equivalent to an undisturbed run but not bit-equal")
+    return " · ".join(filter(None, parts))

@@ -12,7 +12,7 @@ from weft.report.totals import TRAIN_LOSS_STEPS
 
 FREQUENT = ("ticks", "loss", "usage", "log", "logged", "saved", "privacy", "sites", "mixed", "agreed")
 #: The events between two attempts or memberships.
-BOUNDARIES = ("plan", "restarted", "resumed", "resized", "view", "failed", "stopped", "finished")
+BOUNDARIES = ("plan", "restarted", "resumed", "resized", "switched", "view", "failed", "stopped", "finished")
 #: Readers rely on the order of these events relative to the frequent ones.
 ORDERED = (*BOUNDARIES, "started", "totals")
 

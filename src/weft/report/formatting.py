@@ -90,6 +90,13 @@ def format_resize(values: Mapping[str, Any]) -> str:
     return " ".join([f"{what}: {values['reason']}.", *values["notes"]])
 
 
+def format_switch(values: Mapping[str, Any]) -> str:
+    """Describe the values of a "switched" event."""
+    before = f" instead of {format_seconds(values['step_s_before'])}" if values["step_s_before"] else ""
+    gain = f"A step should take {format_seconds(values['predicted_step_s'])}{before}."
+    return f"switched to {values['to']}, because {values['reason']}. {gain}"
+
+
 def format_view(values: Mapping[str, Any]) -> str:
     """Describe a "view" event, which reports the peers or servers that take part after a change in membership."""
     if values.get("is_last"):

@@ -19,6 +19,7 @@ from weft.report.formatting import (
     format_metrics,
     format_resize,
     format_seconds,
+    format_switch,
     format_view,
 )
 from weft.report.run_state import MemberKey, MemberTotals, RunState, activity_seconds
@@ -271,6 +272,8 @@ def _describe_membership(event: Event) -> str | None:
             return f"{format_seconds(values['seconds'])} after the failure"
         case "resized":
             return format_resize(values)
+        case "switched":
+            return format_switch(values)
         case "open":
             return f"accepting up to {values['most']} workers at {values['address']}"
         case "joined":

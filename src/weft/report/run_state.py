@@ -204,7 +204,7 @@ class ThroughputMeter:
                 self.reset()
         elif event.kind == "view":
             self.reporter = event.values["lead"]
-        elif event.kind in ("plan", "restarted", "resized", "resumed"):  # another process may lead now
+        elif event.kind in ("plan", "restarted", "resized", "switched", "resumed"):  # another process may lead now
             self.reporter = None
             self.reset()
         elif event.kind == "ticks" and (examples := event.values.get("examples")):

@@ -120,6 +120,7 @@ class Summary(RunState):
         self.num_saves = 0
         self.warnings = Counter[str]()  # by text
         self.resized_to = 0  # the number of workers, if it has changed since the plan
+        self.has_switched = False
         self.missing_workers = 0  # training is paused until this many more have joined
         self._smooth_sum = self._smooth_weight = 0.0
         self._step_times: deque[tuple[float, int]] = deque(maxlen=128)  # (time, step), for the recent step rate
@@ -144,6 +145,9 @@ class Summary(RunState):
                 self.missing_workers = max(0, values["needed"] - values["present"])
             case "resized":
                 self.resized_to = values["workers"]
+            case "switched":
+                self.has_switched = True
+                self.balances.clear()
             case "saved":
                 self.saves.append(event)
                 self.num_saves += 1

@@ -48,6 +48,7 @@ from weft.report.formatting import (
     format_resize,
     format_seconds,
     format_share,
+    format_switch,
     format_throughput,
     format_view,
     plan_examples,
@@ -364,6 +365,8 @@ class LiveView:
                 return Text(f"If this host is lost, continue on {values['host']} with: {values['command']}")
             case "resized":
                 return Text(f"step {step}: {format_resize(values)}", "bold yellow")
+            case "switched":
+                return Text(f"step {step}: {format_switch(values)}", "bold")
             case "open":
                 command = join_command(values["address"], values.get("key", ""))
                 return Text(f"up to {values['most']} workers can join with: {command}")
@@ -636,7 +639,7 @@ def _worker_rows(result: Mapping[str, Any], summary: Summary, plan: Plan, brief:
         rows.append(("time", _shares_text(summary.total.shares)))
     if summary.total.bytes_sent and not brief:
         rows.append(("sent", _sent(summary)))
-    is_replanned = summary.resized_to or isinstance(result.get("fitted"), dict)
+    is_replanned = summary.resized_to or summary.has_switched or isinstance(result.get("fitted"), dict)
     rows += _peak_memory(summary, [] if is_replanned else plan.members)
     if agreed := summary.latest(AgreedPayload):
         rows.append(("peers", _agreement(agreed)))

@@ -71,7 +71,7 @@ class RunTotals(RunState):
             # Neither the final checkpoint nor one that is written in the background delays training.
             case "saved" if event.step < self.total_steps and not values.get("background"):
                 self.saving_s += values["seconds"]
-            case "balance" | "resized":  # diagnose the bottleneck with the new local batch sizes only
+            case "balance" | "resized" | "switched":  # diagnose the bottleneck of the new layout only
                 self.spent.clear()
                 self.saving_s = 0.0
 

@@ -32,7 +32,7 @@ CATEGORIES = {
     "evaluate": "evaluation",
     "save": "saving",
 }
-MARKED = {"failed", "restarted", "resumed", "saved", "warning", "stopped", "finished", "view"}
+MARKED = {"failed", "restarted", "resumed", "switched", "saved", "warning", "stopped", "finished", "view"}
 COUNTERS = {"cpu_percent", "rss_bytes", "gpu_bytes", "gpu_percent"}
 
 _encode = msgspec.json.Encoder().encode

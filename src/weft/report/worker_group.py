@@ -88,9 +88,9 @@ class WorkerGroup:
                 self._present.pop(event.values["member"], None)
             case "view":
                 self._lead = event.values["lead"]
-            case "resized":
+            case "resized" | "switched":
                 self.workers = event.values["workers"]
-        if event.kind in ("plan", "restarted", "resized"):
+        if event.kind in ("plan", "restarted", "resized", "switched"):
             self._present.clear()
             self._lead = 0
 

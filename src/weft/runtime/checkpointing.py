@@ -16,7 +16,7 @@ import msgspec
 
 from weft import events
 from weft.clusters.gateway import Call, shared_client
-from weft.comm.link import Link, SoloLink
+from weft.comm.link import Link, SoloLink, all_gather_object
 from weft.config import COMMON_PART
 from weft.engine.attributes.saved_attributes import ATTRIBUTES
 from weft.engine.context import DELEGATED, SafePoint
@@ -135,6 +135,16 @@ class Saver:
         for traffic, before in sent:  # otherwise the bytes that a run reports would depend on timing
             traffic.bytes_sent = before
         self.timer.record(time.perf_counter() - begun if is_saved else None)
+
+    def save_for_switch(self, point: SafePoint, link: Link, scores: Scores) -> bool:
+        """Take a snapshot if the run has any, or else write a checkpoint. All ranks return whether that worked."""
+        parts = point.parts()
+        known = self._describe(point, parts, scores)
+        saving = self.job.saving
+        has_snapshots = saving.in_memory and (saving.is_adaptive or self.job.is_spread)
+        if has_snapshots and any(all_gather_object(link, self._save_to_memory(point, link, parts, known))):
+            return True
+        return all(all_gather_object(link, self._save_to_disk(point, link, parts, known) is None))
 
     def write_slices(self, destination: str, slices: list[checkpoint.Slice]) -> list[checkpoint.Part]:
         """Add slices to a save that another process has begun. ``destination`` is from ``name_of``."""

@@ -22,7 +22,7 @@ from weft.data.shards import Index
 from weft.engine.context import Context, ElasticContext, Resume
 from weft.engine.facts import DataCost, Facts
 from weft.engine.inspection.rng_state import seed_cpu
-from weft.engine.machines import WorkerResources
+from weft.engine.machines import HostMemory, WorkerResources
 from weft.engine.model.devices import joiner_device, worker_device
 from weft.engine.model.grouped_products import autocasting_grouped_products
 from weft.engine.model.task_device import explaining_device_errors
@@ -39,6 +39,7 @@ from weft.job.task_loading import load_task, mark_private, task_options
 from weft.job.trained_model import check_model_complete, pick_checkpoint
 from weft.machine.gpu_memory import GpuMemory, reporting_gpu_memory
 from weft.machine.out_of_memory import phases_to
+from weft.machine.resource_limits import memory_left, memory_limits
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
 from weft.report.redaction import recorded_settings
@@ -72,6 +73,8 @@ def learn_facts(handle: ProcessHandle) -> None:
     begun = time.monotonic()
     environ = dict(os.environ)
     use_gpu_of(job)
+    if not job.is_timed:  # the plan needs this host's memory most if its check runs out of it
+        handle.send({"host_memory": msgspec.to_builtins(HostMemory(memory_left(), memory_limits()))})
     with (
         handle.sharing_imports(),
         status_to(lambda text: handle.send({"status": text})),
@@ -102,12 +105,16 @@ def use_gpu_of(job: Job) -> None:
         when_cuda_starts(lambda: torch.cuda.set_device(job.gpu % torch.cuda.device_count()))
 
 
-def with_gpu_memory(facts: Facts) -> Facts:
-    """Add the GPU's free memory. What this process has reserved is free again before the workers start."""
+def with_gpu_memory(facts: Facts, job: Job) -> Facts:
+    """Add the free memory of this host's GPUs. What this process has reserved is free before the workers start."""
     if facts.machines.device != "cuda":
         return facts
-    worker = WorkerResources(gpu_bytes=GpuMemory.read().room)
-    return msgspec.structs.replace(facts, machines=msgspec.structs.replace(facts.machines, workers=[worker]))
+    workers = [WorkerResources(job.gpu, gpu_bytes=GpuMemory.read().room)]
+    for gpu in job.host_gpus:
+        if gpu != job.gpu and max(job.host_gpus) < torch.cuda.device_count():
+            with contextlib.suppress(RuntimeError):  # its worker reports a GPU that cannot start
+                workers.append(WorkerResources(gpu, gpu_bytes=GpuMemory.read(gpu).room))
+    return msgspec.structs.replace(facts, machines=msgspec.structs.replace(facts.machines, workers=workers))
 
 
 def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: None) -> tuple[Config, Facts]:
@@ -132,6 +139,7 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
         is_checked=job.is_checked,
         is_timed=job.is_timed,
         measures_rounding=job.measures_rounding,
+        measures_speed=job.measures_speed,
         resume_step=job.resume_step,
         recorded=job.probes,
         on_built=on_built,
@@ -141,7 +149,7 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
     except torch.OutOfMemoryError as error:
         raise ConfigError(f"The task does not fit on the GPU. {type(error).__name__}: {error}") from error
     config = adopt_sampling(config, facts.data, job.config.batch)
-    facts = with_gpu_memory(facts)
+    facts = with_gpu_memory(facts, job)
     record = msgspec.structs.replace(facts.task.record, task_options=options, task_defaults=plain_value(task.defaults))
     facts = facts.with_task(record=record, unpinned_options=unpinned)
     if why:
@@ -377,6 +385,7 @@ class RoleProcess:
             failed_step=job.failed_step,
             emit=self.reporter.send,
             stop_requested=handle.stop_requested,
+            switch_requested=lambda: handle.is_switch_requested,
             resume=self.resume,
             initial_weights=initial_weights(job, self.rank, self.reporter.send),
             scoreboard=scoreboard_of(job, self.pattern, self.resume),

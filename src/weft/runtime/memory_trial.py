@@ -34,4 +34,4 @@ def measure_memory(handle: ProcessHandle) -> None:
     except Incompatible:  # a quantized model, for example
         facts = run_phases(measure_sizes, request, ModelBuilder())
     config = adopt_sampling(config, facts.data, job.config.batch)
-    handle.send({"facts": msgspec.to_builtins(with_gpu_memory(facts)), "config": msgspec.to_builtins(config)})
+    handle.send({"facts": msgspec.to_builtins(with_gpu_memory(facts, job)), "config": msgspec.to_builtins(config)})

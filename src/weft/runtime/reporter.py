@@ -158,6 +158,8 @@ class Reporter:
             sent.update(report.sent)
         if sent:
             values["sent"] = dict(sent)
+        if examples := sum(report.own_examples for report in reports):
+            values["inputs"] = (examples, sum(report.own_elements for report in reports))
         if self.leads:
             values |= summarize_rates(reports)
         return values | sum_reports(reports)

@@ -58,7 +58,7 @@ def drive(points: Iterable[SafePoint], saver: Saver, link: Link, board: Scoreboa
                 reporter.send("stopped", reason="asked to")
         if is_last and point.on_end is not None:
             point.on_end()
-        elif is_stopped or ends_early:
+        elif is_stopped or ends_early or (not is_last and handler.stops_for_switch(point)):
             return
 
 
@@ -92,13 +92,31 @@ class SafePointHandler:
             self._save_then_evaluate(point, is_new)
 
         is_last = point.ended or point.stop or ends_early
-        if point.snapshot and not is_last:
+        if point.snapshot and not (is_last or point.switch):
             self.reporter.flush()  # a restart does not repeat these steps, so they must be reported now
             self.reporter.saved_step = point.version
             with self._span("save"):
                 self.saver.snapshot(point, self.link, self.board.scores)
         self.handled_step = max(self.handled_step, point.version)
         return ends_early
+
+    def stops_for_switch(self, point: SafePoint) -> bool:
+        """Answer a request for a switch. Return True if the state is saved, so that the processes can exit."""
+        if point.switch is None:
+            return False
+        self.reporter.handle.is_switch_requested = False
+        self.reporter.flush()
+        refusal = point.switch()
+        if not refusal:
+            with self._span("save"):
+                is_saved = self.saver.save_for_switch(point, self.link, self.board.scores)
+            refusal = "" if is_saved else "its state could not be saved."
+        if self.reporter.leads:
+            self.reporter.send("switching", refusal=refusal)
+        if refusal:
+            return False
+        with point.witness():
+            return True
 
     def _save_then_evaluate(self, point: SafePoint, is_new: bool) -> None:
         """Save a checkpoint and evaluate, if either is due. This is the usual order."""

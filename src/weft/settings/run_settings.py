@@ -54,7 +54,8 @@ SETTINGS: dict[str, RunSetting] = {
     ),
     "balance": RunSetting(
         "Local batch sizes: none keeps them equal, and auto adapts them to each worker's measured speed. The update "
-        "is the same."
+        "is the same.",
+        unset="none, but --pattern auto turns it on for unequal workers",
     ),
     "link": RunSetting("Transport between workers: auto, shm, tcp, gloo, nccl or hierarchical."),
     "port": RunSetting(
@@ -155,8 +156,8 @@ SETTINGS: dict[str, RunSetting] = {
         resumes=False,
     ),
 }
-#: Settings that default to None, so that the task or the cluster can choose them.
-DEFAULT_TO_NONE = ("workers", "batch")
+#: Settings that default to None, so that the task, the cluster or the pattern can choose them.
+DEFAULT_TO_NONE = ("workers", "batch", "balance")
 
 
 def takes_settings(

@@ -10,7 +10,7 @@ import os
 import signal
 import sys
 import time
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -40,6 +40,7 @@ from weft.clusters.fork_server_client import ForkServerClient, here
 from weft.clusters.forked_process import STOP
 from weft.clusters.network_namespace import NetworkNamespace
 from weft.config import Config
+from weft.engine.machines import Machines
 from weft.errors import CommError, DeadlineExceeded, Interrupted, MemberFailed, PeerLost, from_wire
 from weft.machine.descriptors import wait_ready
 from weft.storage.run_folder import DATA, RunFolder
@@ -67,6 +68,8 @@ class Node:
         is_on_probation: Whether it joined late and has not trained yet. An error there only drops the host.
         state: Only a "ready" agent gets processes. One that joins a running job is "new" until it has passed a check.
         check_events: The events of its latest check.
+        machines: What a check has found out about its host's memory and GPUs, if any has.
+        speed: The speed that its check has shown, relative to the first host.
     """
 
     rank: int
@@ -79,6 +82,8 @@ class Node:
     state: Literal["new", "ready", "faulty"] = "ready"
     faulty_gpus: set[int] = field(default_factory=set)
     check_events: list[Message | Exited] = field(default_factory=list)
+    machines: Machines | None = None
+    speed: float = 1.0
 
     @property
     def capacity(self) -> int:
@@ -300,7 +305,7 @@ class AgentSession(Session):
         return min((node for node in nodes if node.host not in launcher_hosts), key=lambda n: n.host == 0, default=None)
 
     def place(
-        self, workers: int, servers: int = 0, replicas: int = 1, one_host: bool = False
+        self, workers: int, servers: int = 0, replicas: int = 1, idle: Collection[int] = ()
     ) -> tuple[list[str], list[str]]:
         if workers > self.capacity:
             raise MemberFailed(f"The hosts have room for {self.capacity} of {workers} workers, because {self.change}.")
@@ -308,8 +313,9 @@ class AgentSession(Session):
         nodes = [node for node in self.nodes if node.state == "ready"]
 
         # Place the workers, and give each a GPU.
-        first = next(node.host for node in nodes if node.capacity)
-        slots = [0 if one_host and node.host != first else node.capacity for node in nodes]
+        offered = dict.fromkeys(node.host for node in nodes if node.capacity)
+        unused = {host for number, host in enumerate(offered) if number in idle and not self.is_local}
+        slots = [0 if node.host in unused else node.capacity for node in nodes]
         self._placement = [nodes[agent] for agent in placement.place_workers(slots, workers)]
         by_host = itertools.groupby(range(workers), key=lambda member: self._placement[member].host)
         self.hosts = tuple(tuple(members) for _, members in by_host)
@@ -359,6 +365,7 @@ class AgentSession(Session):
         """Start a preflight on an agent without processes. Its events go to ``node.check_events``."""
         node.check_events = []
         job["gpu"] = next(self._gpus_of(node))
+        job["host_gpus"] = [gpu for gpu, each in zip(self.gpus, self._placement) if each.host == node.host]
         self._start_on(node, "start", [MemberSpec(CHECK, "preflight", "weft.runtime.main:learn_facts", job)], [])
 
     def forward_import(self, node: Node, message: dict[str, Any]) -> None:

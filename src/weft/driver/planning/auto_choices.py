@@ -165,26 +165,26 @@ def resolve(
     key = pattern.placement.key(facts, config.workers)
     if key and saved.pipeline and saved.pipeline.key == key:
         if same_link:
-            return _apply_measured(config, facts, link, saved, "as recorded")
+            return apply_measured(config, facts, link, saved, "as recorded")
         if pattern.recovery.extra_state(config.workers):
             # Keep the pipeline even if the transport changed, because its saved state depends on the split points.
-            return _apply_measured(config, facts, link, replace(fresh, pipeline=saved.pipeline))
+            return apply_measured(config, facts, link, replace(fresh, pipeline=saved.pipeline))
     neighbours = pattern.placement.links_to_measure(facts, config)
     if same_link and not neighbours:
         saved = replace(saved, pipeline=None, neighbours={})  # the neighbors were those of another layout
-        return _apply_measured(config, facts, link, saved, "as recorded")
+        return apply_measured(config, facts, link, saved, "as recorded")
 
     # Skip the measurement if nothing depends on it.
     benchmark = Benchmark(config, facts.machines, pattern, link, saved, neighbours)
     if not benchmark.is_needed():
-        return _apply_measured(config, facts, link, benchmark.skip())
+        return apply_measured(config, facts, link, benchmark.skip())
 
     # Measure, and record everything for a later resume.
     measured, results = benchmark.run(facts, session, observer, early)
     how = ""
     if config.measured:
         how = f"measured again for {link.world} workers over {link.transport}"
-    resolved = _apply_measured(config, facts, link, measured, how)
+    resolved = apply_measured(config, facts, link, measured, how)
     new_measurements = msgspec.to_builtins(resolved.config.measured)
     new_measurements["ways"] = msgspec.to_builtins(results.ways)
     return dataclasses.replace(resolved, new_measurements=new_measurements, speeds=results)
@@ -340,7 +340,7 @@ def neighbour_speed(
     return LinkSpeed(speed.latency_s, speed.bytes_per_s / max(users.values(), default=1))
 
 
-def _apply_measured(
+def apply_measured(
     config: Config,
     facts: Facts,
     link: LinkSpec,

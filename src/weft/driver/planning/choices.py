@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -40,6 +40,9 @@ class Choices:
     warnings: Sequence[str] = ()
     decision: Decision | None = None  # if --pattern auto has chosen the layout now
     early_facts: Facts | None = None  # those of the preflight that the other hosts have repeated, if it was another one
+    preflight_s: float = 0.0
+    #: The other layouts of ``--pattern auto`` that have had a preflight: their choices, or why they are dropped.
+    others: Mapping[str, Choices | str] = dataclasses.field(default_factory=dict)
 
 
 def choose(
@@ -101,12 +104,13 @@ def with_timed_schedules(choices: Choices, done: int, only_plan: bool, session: 
 
     mark_start("timing the schedules")
     resolved = decide(resolved, transport.links, total, total - done, session, observer)
-    return dataclasses.replace(
-        choices,
-        resolved=resolved,
-        host_memory=host_memory_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session),
-        shortage=shortage_of(resolved.pattern, resolved.facts, resolved.config, transport.name, session),
-    )
+    return with_resolved(choices, resolved, session)
+
+
+def with_resolved(choices: Choices, resolved: Resolved, session: Session) -> Choices:
+    """Return ``choices`` with other stages or batch sizes, and the memory that those need."""
+    run = (resolved.pattern, resolved.facts, resolved.config, choices.transport.name, session)
+    return dataclasses.replace(choices, resolved=resolved, host_memory=host_memory_of(*run), shortage=shortage_of(*run))
 
 
 def adapt_to_task(resolved: Resolved, done: int) -> tuple[Resolved, int]:

@@ -18,7 +18,8 @@ from weft.clusters.process_monitor import POLL_S
 from weft.config import Config
 from weft.driver.planning.auto_choices import MeasureResults
 from weft.driver.planning.early_link import EarlyLink
-from weft.engine.facts import DataCost
+from weft.driver.planning.host_resources import follows_speeds, record_memory, relative_speed
+from weft.engine.facts import DataCost, Facts
 from weft.engine.pattern import Pattern
 from weft.errors import Interrupted, WeftError
 from weft.job.spec import WORK, Job
@@ -49,6 +50,7 @@ class EarlyChecks:
         self.nodes: list[Node] = []
         self._device = ""  # of the workers, once the preflight has built the task
         self._built: set[Node] = set()
+        self._facts: dict[Node, Facts | None] = {}
         self._link: EarlyLink | None = None
         self._has_spare_core = False  # next to the preflight, whose timings a measurement would otherwise falsify
         self._are_imports_safe = False
@@ -58,6 +60,17 @@ class EarlyChecks:
             self.session = session
             self.nodes = [session.node_of(workers[0]) for workers in session.hosts[1:]]
             self._importers = set(map(session.node_of, range(config.workers))) - {session.node_of(0)}
+
+    @property
+    def measures_speed(self) -> bool:
+        return bool(self.nodes) and follows_speeds(self.config)
+
+    def record_speeds(self, first: Facts) -> None:
+        """Compare the other hosts' passes with those of the preflight, once the context has ended."""
+        if self.nodes:
+            self.session.node_of(0).speed = 1.0
+        for node, facts in self._facts.items():
+            node.speed = relative_speed(first.profile, facts.profile) if facts else 1.0
 
     @property
     def speeds(self) -> MeasureResults | None:
@@ -86,6 +99,7 @@ class EarlyChecks:
             self._device = message["built"]["device"]
             self._has_spare_core = message["built"]["cores"] > self.config.threads
             job = Job(config=self.config, run_dir="", is_checked=True, is_timed=False)
+            job = msgspec.structs.replace(job, measures_speed=self.measures_speed)
             for node in self.nodes:
                 self.session.start_check(node, msgspec.to_builtins(job))
             self._on_host_message(self.session.node_of(0), message)
@@ -134,6 +148,7 @@ class EarlyChecks:
                 mark_start("planning")
         finally:
             self.session.on_check_message = lambda node, message: None
+        self._facts = {node: record_memory(node) for node in self.nodes}
         if error is not None:  # another preflight may need the memory
             self.session.dismiss()
         if self._has_forwarded and not (self._are_imports_safe and all(map(self._has_same_variables, self.nodes))):

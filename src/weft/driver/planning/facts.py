@@ -40,7 +40,8 @@ def learn_facts(
     hosts = [list(members) for members in session.hosts]
     config = job.config
     gpu = session.gpus[0] if session.gpus else 0
-    job = replace(job, per_host=max(map(len, hosts)), gpu=gpu, shares_gpus=config.cluster != "torchrun")
+    job = replace(job, per_host=max(map(len, hosts)), shares_gpus=config.cluster != "torchrun")
+    job = replace(job, gpu=gpu, host_gpus=list(session.gpus[: len(hosts[0])]))
     while True:
         mark_start("")
         record_phase("preflight", "importing torch")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import functools
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from weft.clusters.base import Session
 from weft.config import Config
@@ -22,9 +24,34 @@ class Shortage:
     is_of_servers: bool = False  # no setting of the workers can help
 
 
+class WorkerNeeds(NamedTuple):
+    memory: dict[str, int]  # like ``memory_of``, for this worker
+    main_memory: dict[str, int]  # its part of its host's
+    staged_bytes: int
+
+    @property
+    def state_bytes(self) -> int:
+        return sum(self.memory.get(purpose, 0) for purpose in ("parameters", "gradients", "optimizer"))
+
+
+class Budget(NamedTuple):
+    """A limit of ``left`` bytes for a ``consumer`` that needs ``peak``, and certainly ``least``."""
+
+    consumer: str
+    least: int
+    peak: int
+    left: int
+    limit: str
+    remedy: str
+    step_bytes: int = 0  # of the peak, if it is that of a GPU
+
+
 def memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
     """Return the predicted bytes that one worker needs, by category (parameters, gradients and so on)."""
-    memory = pattern.costs.worker_memory(facts, config.workers, transport)
+    return _with_step_and_data(pattern.costs.worker_memory(facts, config.workers, transport), facts)
+
+
+def _with_step_and_data(memory: dict[str, int], facts: Facts) -> dict[str, int]:
     beyond_activations = step_bytes(memory, facts) - memory.get("activations", 0)  # which are freed before the step
     if beyond_activations > 0:
         memory = memory | {STEP: beyond_activations}
@@ -46,10 +73,26 @@ def lean_step_advice(nbytes: int, option: str) -> str:
 
 def host_memory_of(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> dict[str, int]:
     """Return the predicted bytes of main memory on the first host, by category and without snapshots."""
-    workers = _local_workers(facts.machines, config)
-    servers = [sum(each.values()) for each in _local_servers(pattern, facts, config, transport, session)]
-    memory = {purpose: workers * nbytes for purpose, nbytes in _main_memory(pattern, facts, config, transport).items()}
-    return memory | {"servers": sum(servers), "Python": LIBRARY_BYTES + (workers + len(servers)) * PROCESS_BYTES}
+    needs = _worker_needs(pattern, facts, config, transport)[: _local_workers(facts.machines, config)]
+    return _host_memory(needs, _local_servers(pattern, facts, config, transport, session))
+
+
+def _host_memory(workers: Sequence[WorkerNeeds], servers: Sequence[Mapping[str, int]]) -> dict[str, int]:
+    memory = {purpose: sum(each.main_memory[purpose] for each in workers) for purpose in workers[0].main_memory}
+    memory["servers"] = sum(sum(each.values()) for each in servers)
+    memory["Python"] = LIBRARY_BYTES + (len(workers) + len(servers)) * PROCESS_BYTES
+    return memory
+
+
+def _worker_needs(pattern: Pattern, facts: Facts, config: Config, transport: str) -> list[WorkerNeeds]:
+    staged = _staged_bytes(pattern, facts.model)
+
+    @functools.cache  # most workers of a large run need the same
+    def needs_of(*predicted: tuple[str, int]) -> WorkerNeeds:
+        memory = _with_step_and_data(dict(predicted), facts)
+        return WorkerNeeds(memory, _main_memory(memory, staged, pattern, facts, transport), staged)
+
+    return [needs_of(*each.items()) for each in pattern.costs.memory_by_rank(facts, config, transport)]
 
 
 def _local_servers(
@@ -75,10 +118,8 @@ def _staged_bytes(pattern: Pattern, model: ModelFacts) -> int:
     return max(p.nbytes for p in model.params)
 
 
-def _main_memory(pattern: Pattern, facts: Facts, config: Config, transport: str) -> dict[str, int]:
-    """Return one worker's part of ``host_memory_of``."""
-    each = memory_of(pattern, facts, config, transport)
-    staged = _staged_bytes(pattern, facts.model)
+def _main_memory(each: dict[str, int], staged: int, pattern: Pattern, facts: Facts, transport: str) -> dict[str, int]:
+    """Return the part of ``host_memory_of`` for a worker that needs ``each`` for training."""
     if facts.machines.device != "cpu":
         transfers = 0 if transport == "nccl" else 2 * each.get("gradients", 0)  # a send and a receive buffer
         return {"data": each.get("data", 0), "staging for GPUs": max(staged, transfers)}
@@ -130,54 +171,52 @@ def _table_shortage(
     return max(shortages, key=lambda each: each.certain, default=None)
 
 
+def _budgets(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> Iterator[Budget]:
+    """Yield the limits of each GPU, process and host."""
+    machines = facts.machines
+    needs = _worker_needs(pattern, facts, config, transport)
+    servers = _local_servers(pattern, facts, config, transport, session)
+    is_cpu = machines.device == "cpu"
+    for ranks in machines.hosts or [range(config.workers)]:
+        ranks = [rank for rank in ranks if rank < config.workers]
+        if not ranks:
+            continue
+        host = machines.host_memory(ranks[0])
+        name = session.host_names[ranks[0]] if ranks[0] and session.host_names else ""
+
+        for rank in ranks:
+            own = needs[rank]
+            worker = f"worker {rank}{name and f' on {name}'}" if rank else "a worker"
+            peak = sum(own.memory.values()) - own.memory.get("data", 0)
+            limit = "of its GPU's memory is free"
+            step = own.memory.get(STEP, 0)
+            yield Budget(worker, own.state_bytes, peak, machines.gpu_bytes(rank), limit, "more GPUs", step)
+
+            shared = own.memory.get("gradients", 0) // 2 if transport == "shm" else 0  # RLIMIT_DATA ignores it
+            least = max(own.state_bytes - shared, own.staged_bytes) if is_cpu else 0
+            peak = LIBRARY_BYTES + PROCESS_BYTES + sum(own.main_memory.values())
+            yield Budget(worker, least, peak, host.limits.process_bytes, "is allowed by ulimit -d", "a higher limit")
+
+        workers = [needs[rank] for rank in ranks]
+        least = sum(each.state_bytes for each in workers) if is_cpu else 0
+        peak = sum(_host_memory(workers, [] if ranks[0] else servers).values())
+        processes = f"the processes on {name}" if name else "this machine's processes"
+        yield Budget(processes, least, peak, host.free_bytes, "of memory is free", "more machines")
+
+
 def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, session: Session) -> Shortage | None:
-    """Return the worst shortage on the first worker's GPU, in its process or on its host, or None if the run fits."""
+    """Return the worst shortage on any GPU, in any process or on any host, or None if the run fits."""
     if shortage := _table_shortage(pattern, facts, config, transport, session):
         return shortage
-    each = memory_of(pattern, facts, config, transport)
-    workers = _local_workers(facts.machines, config)
-
-    # Only lower bounds may reject a run.
-    state = sum(each.get(purpose, 0) for purpose in ("parameters", "gradients", "optimizer"))
-    in_process = on_host = 0
-    if facts.machines.device == "cpu":
-        shared = each.get("gradients", 0) // 2 if transport == "shm" else 0  # RLIMIT_DATA ignores shared buffers
-        in_process = max(state - shared, _staged_bytes(pattern, facts.model))
-        on_host = workers * state
-        if pattern.workload.num_stages(config.workers) > 1:  # ``state`` is that of the largest stage
-            on_host = facts.training_state_bytes * workers // config.workers
-
-    gpu_peak = sum(each.values()) - each.get("data", 0)
-    process_peak = LIBRARY_BYTES + PROCESS_BYTES + sum(_main_memory(pattern, facts, config, transport).values())
-    host_peak = sum(host_memory_of(pattern, facts, config, transport, session).values())
-    budgets = [
-        ("a worker", state, gpu_peak, facts.machines.gpu_memory_left, "of its GPU's memory is free", "more GPUs"),
-        (
-            "a worker",
-            in_process,
-            process_peak,
-            facts.machines.limits.process_bytes,
-            "is allowed by ulimit -d",
-            "a higher limit",
-        ),
-        (
-            "this machine's processes",
-            on_host,
-            host_peak,
-            facts.machines.memory_left,
-            "of memory is free",
-            "more machines",
-        ),
-    ]
 
     sharded = "" if pattern.capabilities.splits_model else "--pattern sharded (each worker holds one shard), "
     why = ""
     if facts.model.build.why_not_deferred:
         why = f" Each worker first builds the full model ({facts.model.build.why_not_deferred})."
     warning = None
-    for consumer, least, peak, left, limit, remedy in budgets:
+    for consumer, least, peak, left, limit, remedy, step in _budgets(pattern, facts, config, transport, session):
         problem = f"but only {format_bytes(left)} {limit}.{why}"
-        if 0 < left < least:
+        if 0 < left < least:  # only a lower bound may reject a run
             return Shortage(
                 f"The parameters, gradients and optimizer state of {consumer} take at least {format_bytes(least)}, "
                 f"{problem} Use {sharded}{remedy}, or a smaller model.",
@@ -185,8 +224,9 @@ def shortage_of(pattern: Pattern, facts: Facts, config: Config, transport: str, 
             )
         if 0 < left < peak:
             advice = f"Use a smaller --batch, -o accumulate=, {sharded}or {remedy}."
-            if peak == gpu_peak and peak - each.get(STEP, 0) <= left:
-                advice = lean_step_advice(step_bytes(each, facts), facts.optimizer.temporaries.lean_option)
+            if peak - step <= left:
+                nbytes = step_bytes(memory_of(pattern, facts, config, transport), facts)
+                advice = lean_step_advice(nbytes, facts.optimizer.temporaries.lean_option)
             text = f"Memory may run out: {consumer} may take {format_bytes(peak)}, {problem} {advice}"
             warning = warning or Shortage(text, certain=False)
     return warning

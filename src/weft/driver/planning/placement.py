@@ -18,7 +18,7 @@ def place_processes(config: Config, session: Session) -> tuple[list[str], list[s
     pattern = registry.pattern_of(config)
     workers, *others = roles = pattern.roles(config.workers)
     servers = sum(role.count for role in others)
-    names, warnings = session.place(workers.count, servers, max(r.replicas for r in roles), config.is_on_one_host)
+    names, warnings = session.place(workers.count, servers, max(r.replicas for r in roles), config.idle_hosts)
     session.host_names = names
     needs_folder = "--check-equivalence" if config.check_equivalence else "Differential privacy"
     if (config.check_equivalence or pattern.common_options.privacy) and not session.is_first_worker_here:

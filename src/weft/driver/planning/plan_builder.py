@@ -15,13 +15,13 @@ from weft.driver.planning.advice import advise
 from weft.driver.planning.alternatives import alternatives
 from weft.driver.planning.memory import memory_of
 from weft.engine.facts import DataFacts, Facts, LoadingFacts
+from weft.engine.local_batches import plan_local_batches
 from weft.engine.pattern import Pattern, enumerate_processes
 from weft.job.saving import Saving
 from weft.plan import MemberPlan, Plan
+from weft.report.formatting import format_members
 
-BALANCE_AUTO = (
-    "local batches start equal, then follow each worker's measured speed; a larger one needs more activation memory"
-)
+BALANCE_AUTO = "local batches follow each worker's measured speed, as far as its memory allows"
 
 
 def make_plan(
@@ -55,6 +55,8 @@ def make_plan(
     choices |= describe_collectives(specs)
     if config.balance == "auto":
         choices["balance"] = BALANCE_AUTO
+    if speeds := describe_speeds(facts.machines.speeds(config.workers)):
+        choices["speeds"] = speeds
     if config.loaders or facts.loading.why_in_worker:
         choices["loaders"] = describe_loaders(config, facts.loading)
     if features := task_features(facts):
@@ -101,6 +103,17 @@ def make_plan(
     )
 
 
+def describe_speeds(speeds: Sequence[float]) -> str:
+    """Name the workers that are slower than the fastest, or return "" if all count as equal."""
+    fastest = max(speeds)
+    slower: dict[str, list[int]] = {}
+    for rank, speed in enumerate(speeds):
+        if speed < fastest:
+            slower.setdefault(f"{speed / fastest:.0%}", []).append(rank)
+    parts = [f"{format_members('worker', ranks)} at {share}" for share, ranks in slower.items()]
+    return f"{', '.join(parts)} of the fastest worker's speed" if parts else ""
+
+
 def task_features(facts: Facts) -> list[str]:
     features = list(facts.task.hooks)
     if facts.global_batch.gathers:
@@ -120,6 +133,8 @@ def describe_loaders(config: Config, loading: LoadingFacts) -> str:
 def plan_members(config: Config, facts: Facts, pattern: Pattern, transport: str) -> list[MemberPlan]:
     """Return the role, local batch size and predicted memory of each process."""
     examples = examples_by_worker(config, facts.data, pattern)
+    if config.balance == "auto":
+        examples = list(plan_local_batches(pattern.costs, facts, config).sizes)
     memory = memory_of(pattern, facts, config, transport)
     return [
         MemberPlan(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -14,6 +15,7 @@ from weft.clusters.base import LinkSpec, Session
 from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, changed_data_warning, resume_notes
 from weft.driver.parent_run import ParentCheckpoint
+from weft.driver.planning.auto.balancing import with_automatic_balance
 from weft.driver.planning.auto.search import choose_layout, needs_layout
 from weft.driver.planning.auto_choices import MeasureResults, Resolved
 from weft.driver.planning.choices import Choices, choose
@@ -23,6 +25,7 @@ from weft.driver.planning.evaluations import changed_metric_notes
 from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.fitting.fitter import Fitter
 from weft.driver.planning.fitting.situation import Fit
+from weft.driver.planning.host_resources import with_host_resources, with_recorded_speeds
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.plan_builder import make_plan
 from weft.driver.planning.replanning import needing_all_hosts
@@ -62,6 +65,7 @@ class Prepared:
     changes: Changes | None = None  # the result of ``review``
     fit: Fit | None = None  # set if other settings have run out of memory
     early_facts: Facts | None = None  # see ``Choices``
+    choices: Choices | None = None  # from which the plan was built
 
 
 def prepare(
@@ -160,6 +164,7 @@ def inspect_and_choose(
 
     With ``checks_hosts``, the other hosts run their checks in the meantime. ``speeds`` are earlier measurements.
     """
+    begun = time.monotonic()
     limit = RestartLimit(config)
     weights = checkpoint or parent
     saved = SavedModel(weights.model, is_parent=not checkpoint) if weights else None
@@ -173,6 +178,7 @@ def inspect_and_choose(
                     saved=saved,
                     is_checked=session.is_task_checked,
                     measures_rounding=bool(early.nodes),
+                    measures_speed=early.measures_speed,
                     resume_step=resume_step,
                     probes=probes,
                 )
@@ -182,12 +188,16 @@ def inspect_and_choose(
             if folder is None or session.change or not limit.recovers:
                 raise
             config = config_to_retry(error, config, session, limit, observer)
+    early.record_speeds(facts)
+    facts = with_host_resources(facts, config, session)
+    config = with_automatic_balance(with_recorded_speeds(config, facts), facts)
     if folder is not None:
         check_writable(folder.checkpoints, _checkpoint_bytes(facts))
 
     only_plan = folder is None
     choices = choose(config, facts, session, observer, checkpoint, only_plan, early.speeds or speeds, times_schedules)
-    return dataclasses.replace(choices, notes=[*choices.notes, *notes], warnings=warnings)
+    preflight_s = time.monotonic() - begun
+    return dataclasses.replace(choices, notes=[*choices.notes, *notes], warnings=warnings, preflight_s=preflight_s)
 
 
 def _checkpoint_bytes(facts: Facts) -> int:
@@ -311,4 +321,5 @@ def plan(choices: Choices, shown: Mapping[str, str], notes: Sequence[str], warni
         new_measurements=resolved.new_measurements,
         warnings=warnings,
         early_facts=choices.early_facts,
+        choices=choices,
     )

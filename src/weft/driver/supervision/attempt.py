@@ -39,6 +39,7 @@ from weft.driver.supervision.process_restarts import ProcessRestarts
 from weft.driver.supervision.refitting import Refitter, step_on_trial
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import Resizer
+from weft.driver.supervision.switcher import Switcher
 from weft.driver.supervision.watchdog import Watchdog
 from weft.engine.pattern import enumerate_processes
 from weft.errors import Interrupted, MemberFailed
@@ -72,6 +73,7 @@ class SupervisedRun:
     limit: RestartLimit
     replays: Replays
     refitter: Refitter
+    switcher: Switcher
     advice: NetworkAdvice
     join_server: JoinServer | None  # None unless workers may join
     saver: BackgroundSaver
@@ -235,6 +237,8 @@ class Attempt:
     def on_event(self, event: Event) -> None:
         """Pass a process's event to the log and the other listeners. A "ticks" event reports completed steps."""
         self.watchdog.on_progress()
+        if self.run.switcher.on_event(event):
+            return
         if event.kind == "batch":
             self.batches.on_event(event)
             return
@@ -259,7 +263,7 @@ class Attempt:
             return  # the run itself does not stop
         self.log.on_event(event)
         if event.kind == "ticks":
-            self.run.advice.on_steps(self.run.prepared)
+            self.run.advice.on_steps(self.run.prepared, self.run.session.host_names)
         if event.kind == "ticks" and self.failed_s is not None:
             self.log.emit("recovered", seconds=time.monotonic() - self.failed_s)
             self.failed_s = None

@@ -11,6 +11,7 @@ from weft.clusters.base import Exited, Message, StopRequested
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.process_monitor import POLL_S, failure_of
 from weft.driver.planning.early_checks import CHECK_WAITS
+from weft.driver.planning.host_resources import record_memory
 from weft.driver.planning.prepare import Prepared
 from weft.driver.supervision.admission import LOSS, Noise, compare, noise_between
 from weft.engine.facts import Facts
@@ -51,8 +52,12 @@ class HostCheck:
     def check_all(self, interrupts: Interrupts) -> None:
         """Raise an error if a host keeps differing from the first. Its workers report any other problem."""
         nodes = [self.session.node_of(workers[0]) for workers in self.session.hosts]
-        if len(nodes) < 2 or self.session.is_task_checked or self._admit_early(nodes[1:]):
+        first = next((node for node in self.session.nodes if node.capacity), nodes[0])
+        others = [node for node in nodes if node is not first]
+        if not others or self.session.is_task_checked or self._admit_early(others):
             return
+        if first not in nodes:  # --pattern auto leaves it idle, but its data is still the one that counts
+            nodes.append(first)
         mark_start("checking the hosts again")
         problem = self._find_difference(nodes, interrupts)
         if not problem:
@@ -125,6 +130,7 @@ class HostCheck:
         result = self._outcome(node)
         if result is not None:
             del self._due_at[node]
+            record_memory(node)
             return result
         waits = (time.monotonic() - self._due_at[node]) / self.job.config.deadline_s
         if waits > WARN_WAITS:

@@ -93,10 +93,14 @@ class Resizer:
 
     def adopt(self, prepared: Prepared) -> None:
         """Keep the settings with which the run has fitted itself in memory, for any later size and host."""
-        if self.config.auto is None:
+        own, auto = self.config.auto, prepared.config.auto
+        if own is None or auto is None:
             self.config = with_values(without_fitted(self.config), fitted_values(prepared.config))
-        elif prepared.config.available_workers == self.config.available_workers:  # other sizes choose again
+        elif prepared.config.available_workers == self.config.available_workers:
             self.config = prepared.config
+        else:  # other sizes choose again
+            own = msgspec.structs.replace(own, switches=auto.switches)
+            self.config = msgspec.structs.replace(self.config, auto=own)
         self._configs.clear()
         self.hosts.expect(prepared)
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import Any
 
+import msgspec
 from msgspec.structs import replace
 
 from weft.config import Config
@@ -24,7 +26,14 @@ from weft.storage.run_folder import RunFolder
 from weft.utils.start_timeline import finish_timeline
 
 
-def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds: float, resumed_at: int) -> RunResult:
+def result_of(
+    prepared: Prepared,
+    totals: RunTotals,
+    folder: RunFolder,
+    seconds: float,
+    resumed_at: int,
+    host_names: Sequence[str] = (),
+) -> RunResult:
     metrics, best, privacy = (dict(totals.latest_values.get(kind, {})) for kind in ("eval", "best", "privacy"))
     loss = metrics.pop("loss", math.nan)
     return RunResult(
@@ -37,7 +46,7 @@ def result_of(prepared: Prepared, totals: RunTotals, folder: RunFolder, seconds:
         bytes_sent=int(totals.total.bytes_sent),
         world=prepared.config.workers,
         run_dir=str(folder.location),
-        bottleneck=bottleneck_of(prepared, totals).text,
+        bottleneck=bottleneck_of(prepared, totals, host_names).text,
         notes=dict(prepared.facts.task.notes),
         equivalence=totals.latest_values.get("equivalence", {}).get("text", ""),
         resumed_at=resumed_at,
@@ -63,10 +72,12 @@ def layout_of(config: Config, totals: RunTotals) -> dict[str, Any]:
         "flags": layout_flags(config),
         "predicted_step_s": config.auto.step_s,
         "step_s": totals.step_s,
+        "switches": msgspec.to_builtins(config.auto.switches),
+        "is_bit_reproducible": not config.auto.switches and config.balance != "auto",
     }
 
 
-def bottleneck_of(prepared: Prepared, totals: RunTotals) -> Diagnosis:
+def bottleneck_of(prepared: Prepared, totals: RunTotals, host_names: Sequence[str]) -> Diagnosis:
     config = prepared.config
     if prepared.pattern.workload.has_remote_data:  # the server does not see how the sites spend their time
         return Diagnosis("nothing", "")
@@ -84,6 +95,7 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals) -> Diagnosis:
         can_use_loaders=not (prepared.facts.loading.why_in_worker or why_no_loaders(config, prepared.pattern)),
         saving_s=totals.saving_s,
         can_use_auto=can_use_auto(prepared),
+        host_names=host_names,
     )
     return diagnose(totals.workers, setting)
 

@@ -27,6 +27,7 @@ from weft.driver.supervision.refitting import Refitter, is_caused_by_fit
 from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.results import result_of
+from weft.driver.supervision.switcher import Switcher
 from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused
 from weft.job.result import RunResult
 from weft.job.spec import SNAPSHOT
@@ -92,6 +93,7 @@ def supervise(
                 limit=limit,
                 replays=Replays(log, session, previous),
                 refitter=Refitter(prepared, session, log, limit),
+                switcher=Switcher(session, log),
                 advice=NetworkAdvice(log),
                 join_server=join_server,
                 saver=saver,
@@ -121,7 +123,7 @@ def supervise(
             saver.wait_for_uploads(should_give_up=lambda: interrupts.count > 1)  # the first may announce a preemption
             check_finished(run)
             replace_lost_best(folder, log)
-            result = result_of(run.prepared, totals, folder, time.monotonic() - started, first_step)
+            result = result_of(run.prepared, totals, folder, time.monotonic() - started, first_step, session.host_names)
             folder.write(RESULT, result.as_json())
             log.emit("finished", seconds=result.seconds, metrics=result.metrics, collapse=totals.trend.collapse)
             saver.flush()  # the copy gets the result too
@@ -175,7 +177,7 @@ def log_resume(prepared: Prepared, checkpoint: NewestCheckpoint, log: RunLog) ->
 
 
 def run_attempts(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> SupervisedRun:
-    """Run attempts until one ends without a failure or a resize. Return the run as it was last planned."""
+    """Run attempts until one ends without a failure, a resize or a switch. Return the run as it was last planned."""
     if run.resizer is not None:
         run.resizer.hosts.check_all(run.interrupts)
     failed = None
@@ -193,6 +195,7 @@ def run_attempts(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Sup
             text = f"The restart may change the result. {first_sentences(run.prepared.facts.findings.unsaved, 2)}"
             run.log.emit("warning", text=with_page(text, "resume"))
         run.replays.begin_attempt(run.prepared, is_restart=number > 0)
+        run.switcher.begin_attempt(run.prepared)
         attempt = Attempt(run, number, checkpoint, failed_s=failed.at_s if failed else None)
         failed = attempt.supervise()
 
@@ -211,6 +214,8 @@ def run_attempts(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Sup
                 adopt_older_checkpoint(run, checkpoint)
         elif failed is not None:
             run, checkpoint = restart_after(run, failed, checkpoint)
+        elif run.switcher.has_stopped and not run.is_over:
+            run, checkpoint = switch(run, number)
         elif attempt.is_restarting and not run.is_over:
             checkpoint = find_restart_point(run)
         else:
@@ -218,11 +223,32 @@ def run_attempts(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> Sup
     return run
 
 
+def switch(run: SupervisedRun, number: int) -> tuple[SupervisedRun, NewestCheckpoint | None]:
+    """Return the run and the checkpoint for another attempt, after attempt ``number`` has stopped for a switch."""
+    step = run.log.totals.step
+    checkpoint = find_restart_point(run)
+    if checkpoint is not None and checkpoint.step == step:
+        run = with_plan(run, run.switcher.switched(checkpoint))
+        log_preflight_checks(run.prepared, run.log)
+        checkpoint = find_restart_point(run)  # a preflight can take long
+    if checkpoint is None or checkpoint.step < step:
+        checkpoint = roll_back(run, "a host was lost with its part of the snapshot")
+    if run.interrupts.count:
+        raise Interrupted(f"Stopped at step {step} during a switch. Resume with: {run.resume_command}")
+    if number == run.attempt_with_faults:  # the injected faults are still to come
+        run = dataclasses.replace(run, attempt_with_faults=number + 1)
+    return run, checkpoint
+
+
 def restart_after(
     run: SupervisedRun, failed: FailedAttempt, checkpoint: NewestCheckpoint | None
 ) -> tuple[SupervisedRun, NewestCheckpoint | None]:
     """Return the run and the checkpoint for another attempt, after one that began at ``checkpoint`` has failed."""
     failure = failed.culprit
+    if not (run.interrupts.count or run.replays.bad_step) and run.switcher.blames_switch(failure):
+        checkpoint = find_restart_point(run)
+        prepared = run.switcher.undone(checkpoint.step if checkpoint else 0)
+        return restart_with_plan(run, prepared, f"{failure.process_name} failed after a switch")
     may_give_way = is_new_layout(run, checkpoint)
     if may_give_way and may_be_layouts_fault(run.prepared.config, failure):
         return restart_in_next_layout(run, failure)
@@ -309,13 +335,17 @@ def restart_with_plan(
 ) -> tuple[SupervisedRun, NewestCheckpoint | None]:
     """Adopt the new plan, if there is one, and roll back. Return the run and the checkpoint for the next attempt."""
     if prepared is not None:
-        run = dataclasses.replace(run, prepared=prepared)
-        if run.resizer is not None:
-            run.resizer.adopt(prepared)
+        run = with_plan(run, prepared)
     run.saver.begin_restart()  # a host may have been lost during planning, which can take long
     checkpoint = roll_back(run, reason)
     log_preflight_checks(run.prepared, run.log)
     return run, checkpoint
+
+
+def with_plan(run: SupervisedRun, prepared: Prepared) -> SupervisedRun:
+    if run.resizer is not None:
+        run.resizer.adopt(prepared)
+    return dataclasses.replace(run, prepared=prepared)
 
 
 def prepare_restart(run: SupervisedRun, failed: FailedAttempt) -> NewestCheckpoint | None:

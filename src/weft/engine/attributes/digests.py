@@ -172,6 +172,11 @@ def digest_of_tensor(tensor: Any) -> str:
     return digest_of_plain([tuple(tensor.shape), checksum(values[:: 1 + len(values) // SAMPLES].clone())]) + layout
 
 
+def is_structure(digest: str) -> bool:
+    """Return True for the digest of an object or a container whose parts have their own digests."""
+    return digest == "object" or digest.endswith(" items")
+
+
 def layout_of(digest: str) -> str:
     return digest.partition("@")[2]
 

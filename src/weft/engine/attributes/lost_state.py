@@ -132,12 +132,16 @@ class LostStateCheck:
     def close(self) -> None:
         self._uses.close()
 
+    def changes(self) -> dict[str, str]:
+        """Return the digest of each value that training has changed, by path."""
+        return changes_between(self._initial, self._digests().by_path)
+
     def record(self) -> list[str]:
         """Return this worker's entry for ``DIGESTS``. Warn if the model no longer fits a new one."""
         self._check_keys()
         if not self.is_enabled:
             return []
-        changes = changes_between(self._initial, self._digests().by_path)
+        changes = self.changes()
 
         # A value that has not been used since the restore may still be read after the next one.
         self._report_lost(self._uses.take_read())
@@ -192,10 +196,10 @@ class LostStateCheck:
         self._report_lost(lost)
         verifier = self.ctx.verifier
         if resharded:
-            names = abbreviate_names(self._attributes(resharded))
+            names = abbreviate_names(self.attributes_holding(resharded))
             verifier.skipped(Check.RESTORED_ATTRIBUTES, f"The tensors in {names} are sharded differently now.")
         elif recomputed:
-            names = abbreviate_names(self._attributes(recomputed))
+            names = abbreviate_names(self.attributes_holding(recomputed))
             verifier.skipped(Check.RESTORED_ATTRIBUTES, f"The value of {names} may follow the run's length.")
         elif not lost:
             verifier.passed(Check.RESTORED_ATTRIBUTES)
@@ -218,8 +222,8 @@ class LostStateCheck:
         if not lost:
             return
         verifier = self.ctx.verifier
-        by_hook = self._attributes(filter(self._is_by_hook, lost))
-        others = [name for name in self._attributes(lost) if name not in by_hook]
+        by_hook = self.attributes_holding(filter(self._is_by_hook, lost))
+        others = [name for name in self.attributes_holding(lost) if name not in by_hook]
         if by_hook:
             text = lost_state_warning(by_hook)
             verifier.mismatch(Check.RESTORED_ATTRIBUTES, text)
@@ -227,7 +231,7 @@ class LostStateCheck:
         if others:
             verifier.reset(Check.RESTORED_ATTRIBUTES, abbreviate_names(others))
 
-    def _attributes(self, paths: Iterable[str]) -> list[str]:
+    def attributes_holding(self, paths: Iterable[str]) -> list[str]:
         """Return the attributes that hold ``paths``, such as "self.average" for "self.average.0.weight"."""
         names = set()
         for path in paths:

@@ -40,6 +40,7 @@ from weft.engine.feed.validation_sets import (
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.inspection.object_parts import inspectable_children
 from weft.engine.inspection.rng_state import generator_state, seed_everything
+from weft.engine.local_batches import MIN_BATCH_WITH_STATISTICS
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.model.precision import without_compilation
@@ -47,7 +48,6 @@ from weft.engine.model.running_buffers import buffer_slots, discard_writes
 from weft.engine.model.task_device import place_modules
 from weft.engine.side_effects import own_generators, undoing_side_effects, writable_part
 from weft.engine.step.forward_backward import ForwardBackward, Precision
-from weft.engine.step.training_data import MIN_BATCH_WITH_STATISTICS
 from weft.engine.tolerances import NOISE_MARGIN, NOISE_TRIALS, TOLERANCES, base_tolerance
 from weft.errors import CommError, Incompatible
 from weft.utils.start_timeline import mark_start

@@ -71,6 +71,7 @@ class Witness(msgspec.Struct, kw_only=True):
         dtype: The least precise dtype of the computation.
         is_full_precision: Whether TF32 was turned off. Earlier releases left it on.
         total_steps: The run's length if the task may use it, or 0.
+        batch_size: The number of examples in the batch, or 0 in the witness of an earlier release.
         why_no_loss: Why ``loss`` is missing.
     """
 
@@ -84,6 +85,7 @@ class Witness(msgspec.Struct, kw_only=True):
     draws: str = ""
     is_full_precision: bool = False
     total_steps: int = 0
+    batch_size: int = 0
     why_no_loss: str = ""
 
 
@@ -160,12 +162,14 @@ def watching_length(ctx: Context, before: Witness) -> Iterator[Callable[[], bool
 
 def compare(replica: WitnessSource, feed: Feed, before: Witness, uses_new_length: Callable[[], bool]) -> bool:
     verifier = replica.ctx.verifier
-    now, batch = load_examples(replica, feed)
+    may_have_switched = replica.ctx.config.auto is not None
+    now, batch = load_examples(replica, feed, before.batch_size if may_have_switched else 0)
     now.is_full_precision = before.is_full_precision
 
-    # A split model must restart after an error, so it runs only batches on which the loss has worked.
+    # A split model must restart after an error, so it runs only batches on which the loss has worked. After a
+    # switch, the comparison is worth that risk.
     if replica.computes_jointly and replica.data.local_batch:
-        is_same_batch = before.sampling == now.sampling
+        is_same_batch = may_have_switched or before.sampling == now.sampling
     else:
         if isinstance(feed, IndexedFeed):
             compare_examples(verifier, before, now, uses_new_length())
@@ -262,8 +266,12 @@ def compare_examples(verifier: Verifier, before: Witness, now: Witness, uses_new
         )
 
 
-def load_examples(replica: WitnessSource, feed: Feed) -> tuple[Witness, Any]:
-    """Return a witness without its loss, and the batch for that loss, which is None if there is none."""
+def load_examples(replica: WitnessSource, feed: Feed, size: int = 0) -> tuple[Witness, Any]:
+    """Return a witness without its loss, and the batch for that loss, which is None if there is none.
+
+    Args:
+        size: The number of examples in that batch, or 0 for one that suits this layout.
+    """
     ctx = replica.ctx
     config = ctx.config
     numerics = [config.pattern, config.pattern_options, config.workers, config.threads, ctx.facts.machines.processor]
@@ -276,13 +284,14 @@ def load_examples(replica: WitnessSource, feed: Feed) -> tuple[Witness, Any]:
             [ctx.pattern.step_options.autocast_dtype, *(param.dtype for param in ctx.facts.model.params)]
         ),
         is_full_precision=True,
+        batch_size=size or batch_size(replica),
     )
     validation = replica.validation.batches
     try:
         if isinstance(feed, IndexedFeed):
-            witness.examples, batch = peek(replica, feed)
+            witness.examples, batch = peek(replica, feed, witness.batch_size)
         elif len(validation.dataset) and type(ctx.task).evaluate is Task.evaluate:  # so the loss accepts them
-            batch = load(replica, validation, np.arange(batch_size(replica)) % len(validation.dataset))
+            batch = load(replica, validation, np.arange(witness.batch_size) % len(validation.dataset))
         else:
             witness.why_no_loss = "A check cannot take examples from a stream."
             return witness, None
@@ -293,7 +302,7 @@ def load_examples(replica: WitnessSource, feed: Feed) -> tuple[Witness, Any]:
     return witness, batch
 
 
-def peek(replica: WitnessSource, feed: IndexedFeed) -> tuple[Sample, Any]:
+def peek(replica: WitnessSource, feed: IndexedFeed, size: int) -> tuple[Sample, Any]:
     """Return a fingerprint of this rank's next examples, which is empty if they are random, and a batch of them."""
     draw = feed.peek()
     indices = draw.indices[:NEXT_EXAMPLES]
@@ -301,7 +310,7 @@ def peek(replica: WitnessSource, feed: IndexedFeed) -> tuple[Sample, Any]:
         indices = np.arange(1)
     with in_epoch(feed.batches, draw.epoch):
         first, second = (sample_of(load(replica, feed.batches, indices)) for _ in range(2))
-        batch = load(replica, feed.batches, np.resize(indices, batch_size(replica)))
+        batch = load(replica, feed.batches, np.resize(indices, size))
     return (first if first.equals(second) else Sample()), batch
 
 

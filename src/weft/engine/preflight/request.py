@@ -62,6 +62,7 @@ class PreflightRequest(RequestedRun):
         is_timed: Whether a plan is based on the facts. Otherwise they are only compared with those of another
             preflight, which needs no timings and no checks.
         measures_rounding: Whether to measure ``StepProfile.loss_rounding``.
+        measures_speed: Whether to measure ``StepProfile.first_pass_s``.
         resume_step: The step of the checkpoint to resume from.
         recorded: The results of an earlier preflight of the same code.
         on_built: Called once ``data()`` and ``model()`` have returned, unless other hosts need the shards' indexes.
@@ -74,6 +75,7 @@ class PreflightRequest(RequestedRun):
     is_checked: bool = False
     is_timed: bool = True
     measures_rounding: bool = False
+    measures_speed: bool = False
     resume_step: int = 0
     recorded: ProbeResults | None = None
     on_built: Callable[[DataCost], None] = lambda cost: None

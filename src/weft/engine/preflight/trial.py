@@ -34,7 +34,7 @@ from weft.engine.preflight.phases.setup import (
     prepare_model,
     prepare_optimizer,
 )
-from weft.engine.preflight.phases.timing import add_timings
+from weft.engine.preflight.phases.timing import add_first_pass, add_timings
 from weft.engine.preflight.phases.training import plan_batches, try_training
 from weft.engine.preflight.probes.own_collectives import recording_group_queries
 from weft.engine.preflight.request import PreflightRequest
@@ -120,6 +120,8 @@ def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
     mark_start("measuring the task")
     measured = measure(trial, data.length, request.measures_rounding)
     facts = assemble_facts(trial, workspace, setup, training, division, measured, carries_data)
+    if request.measures_speed:
+        facts = add_first_pass(trial, facts)
     if is_only_compared:
         return facts
     facts = plan.grouping.complete(facts)

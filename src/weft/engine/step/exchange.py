@@ -24,11 +24,12 @@ from weft.task import Task
 
 STOP = 1
 SNAPSHOT = 2
+SWITCH = 4
 
 
 def request_flags(ctx: Context) -> float:
-    """Return this rank's requests to stop or to take a snapshot, as one value that an exchange can send."""
-    return float(STOP * ctx.stop_requested() + SNAPSHOT * ctx.snapshot_due())
+    """Return this rank's requests to stop, to take a snapshot or to switch, as one value for an exchange."""
+    return float(STOP * ctx.stop_requested() + SNAPSHOT * ctx.snapshot_due() + SWITCH * ctx.switch_requested())
 
 
 def trainable(model: nn.Module) -> dict[str, nn.Parameter]:
@@ -161,22 +162,25 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
         stop: Whether the ranks agreed to stop in the last exchange.
         snapshot: Whether they agreed to take a snapshot after this step. See ``Recovery.takes_snapshots``. A
             snapshot calls ``flush``, which must then change nothing.
+        switch: Whether the launcher has asked for a switch. See driver/supervision/switcher.py.
     """
 
     stop: bool = False
     snapshot: bool = False
+    switch: bool = False
     #: The ranks that write local state to a checkpoint, in addition to the common state that rank 0 writes.
     writers: Sequence[int] = ()
     #: The result of ``make_finite_check``, if the pattern replays bad steps. The loop verifies it before each save.
     finite_check: Any = None
 
     def agree(self, flags: Sequence[float]) -> None:
-        """Set ``stop`` and ``snapshot`` from the ``request_flags`` of all ranks."""
+        """Set ``stop``, ``snapshot`` and ``switch`` from the ``request_flags`` of all ranks."""
         requests = 0
         for flag in flags:
             requests |= int(flag)
         self.stop = bool(requests & STOP)
         self.snapshot = bool(requests & SNAPSHOT)
+        self.switch = bool(requests & SWITCH)
 
     def before_step(self) -> None:
         """Prepare the model for a step, for example by undoing what ``flush`` did to it."""

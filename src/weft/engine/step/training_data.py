@@ -9,7 +9,7 @@ from typing import Any
 
 import numpy as np
 
-from weft.data.load_balancing import Balancer, Rebalancing
+from weft.data.load_balancing import Balancer, Rebalancing, equal_batch_sizes
 from weft.data.partition import Indices
 from weft.data.sampler import Draw, without_slots
 from weft.data.seeding import key_int
@@ -18,10 +18,10 @@ from weft.engine.feed.batches import count_examples
 from weft.engine.feed.data_feed import Feed, SampledFeed, as_indexable, make_feed, report_once, weighted_batch
 from weft.engine.feed.loading.stream_feed import StreamFeed
 from weft.engine.feed.shared_batches import SharedBatches, digest_of
+from weft.engine.local_batches import MIN_BATCH_WITH_STATISTICS, plan_local_batches
+from weft.engine.model.batch_placement import tensors_in
 from weft.engine.step.exchange import WorkerModel
 from weft.verification import BatchSchedule
-
-MIN_BATCH_WITH_STATISTICS = 2  # BatchNorm rejects a single example
 
 
 class TrainingData:
@@ -76,13 +76,10 @@ class TrainingData:
         config = self._ctx.config
         if config.balance != "auto":
             return None
-        min_size = 1
-        even_size = config.batch // self.num_local_batches
-        if self._ctx.facts.findings.couples_examples:
-            min_size = even_size
-        elif self._worker.running:  # statistics such as BatchNorm's need enough examples
-            min_size = max(MIN_BATCH_WITH_STATISTICS, even_size // 4)
-        return Balancer(config.batch, self.num_local_batches, min_size)
+        planned = plan_local_batches(self._ctx.pattern.costs, self._ctx.facts, config)
+        if planned.sizes != equal_batch_sizes(config.batch, self.num_local_batches):
+            self.feed.cut(planned.sizes)
+        return Balancer(config.batch, self.num_local_batches, planned.least, planned.most, first=planned.sizes)
 
     def assign(self, feed: Feed, local_batch: int) -> None:
         """Take the next steps' examples from ``feed``, which yields local batch number ``local_batch``."""
@@ -125,6 +122,9 @@ class TrainingData:
         original batch could be NaN. The ranks that share the batch must call this together.
         """
         batch, weight = self.shared.load(partial(self._load, indices), self._worker.step + 1, self._is_due)
+        if self._ctx.config.auto is not None:
+            self._worker.report.own_examples += len(indices)
+            self._worker.report.own_elements += sum(tensor.numel() for _, tensor in tensors_in(batch))
         count = self._schedule.count
         if self._is_due and self._reports_batches and self.shared.is_first and weight and count > self._reported_count:
             self._reported_count = count

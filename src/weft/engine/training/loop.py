@@ -16,6 +16,7 @@ from typing import Any
 
 from weft.comm.link import WORLD
 from weft.config import COMMON_PART, part_of
+from weft.engine.attributes.unrestored_state import why_restart_loses_state
 from weft.engine.checks.witness import recording_witness, verify_witness
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.optimizers.metric_schedule import step_on_scores
@@ -83,7 +84,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
         while not ended:
             traffic.begin()
             report = replica.begin_report()
-            exchange.snapshot = False
+            exchange.snapshot = exchange.switch = False
             exchange.before_step()
             memory.begin()
 
@@ -97,7 +98,7 @@ def run(ctx: Context, replica: Replica, exchange: Exchange) -> Iterator[SafePoin
             exchange.compare_replicas(is_last=ended or exchange.stop)
 
             traffic.end(report)
-            memory.end(report, may_be_last=ended or exchange.stop)
+            memory.end(report, may_be_last=ended or exchange.stop or exchange.switch)
             if replica.step == first_step and ctx.run_dir and not ended:
                 replica.validation.check()
 
@@ -151,6 +152,7 @@ class SafePoints:
             version=replica.step,
             stop=exchange.stop,
             snapshot=exchange.snapshot,
+            switch=partial(why_restart_loses_state, replica, replica.hooks) if exchange.switch else None,
             ended=ended,
             why_ended=replica.why_ended,
             report=report,

@@ -40,6 +40,7 @@ from weft.engine.aspects import (
 )
 from weft.engine.facts import Facts, ModelFacts
 from weft.engine.gradients.compression_plan import CompressionPlan
+from weft.engine.local_batches import plan_local_batches
 from weft.engine.option_checks import (
     check_accumulate,
     check_autocast,
@@ -53,6 +54,7 @@ from weft.errors import ConfigError, Incompatible
 from weft.patterns.allreduce.buckets import assign_buckets, is_pipelined
 from weft.patterns.allreduce.facts import AllReduceFacts
 from weft.plan import LinkPlan
+from weft.utils.arithmetic import ceil_div
 from weft.utils.fields import option_field
 from weft.utils.manual_pages import with_page
 
@@ -443,6 +445,21 @@ class AllReduceCosts(CostModel[AllReduce]):
     def shows_step_time(self, facts: Facts) -> bool:
         return facts.machines.link is not None or not facts.machines.between_hosts
 
+    def pass_seconds(self, facts: Facts, config: Config, unsplit_s: float) -> dict[str, float]:
+        return {"computing": unsplit_s * self._balanced_share(facts, config)}
+
+    def _balanced_share(self, facts: Facts, config: Config) -> float:
+        """Return the part of the slowest worker's time on an even local batch that remains with ``--balance auto``."""
+        even_s = self.passes_s(facts, config, config.batch / config.workers)
+        if config.balance != "auto" or not even_s:
+            return 1.0
+        speeds = facts.machines.speeds(config.workers)
+        workers = set(zip(plan_local_batches(self, facts, config).sizes, speeds, strict=True))
+        return max(self.passes_s(facts, config, size) / speed for size, speed in workers) * min(speeds) / even_s
+
+    def least_network_bytes(self, facts: Facts, workers: int) -> int:
+        return ring_all_reduce_bytes(sum(facts.model.gradient_bytes.values()), len(facts.machines.local_groups))
+
     def exchange_s(
         self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, seconds: Mapping[str, float]
     ) -> float:
@@ -464,7 +481,7 @@ class AllReduceCosts(CostModel[AllReduce]):
 
         speed = machines.link or UNMEASURED
         share, window_s = self.overlap(facts, config, transport)
-        window_s *= machines.slowdown(config.workers)
+        window_s *= machines.slowdown(config.workers) * self._balanced_share(facts, config)
         hidden_s = max(0.0, min(share * nbytes / speed.bytes_per_s, window_s) - machines.socket_s(nbytes))
 
         rings = len(self.buckets(facts, config, transport)) or 1
@@ -480,6 +497,14 @@ class AllReduceCosts(CostModel[AllReduce]):
 
     def optimizer_shards(self, facts: Facts, workers: int, transport: str) -> int:
         return 1 if self.pattern.why_not_shared(facts, workers, transport) else workers
+
+    def memory_by_rank(self, facts: Facts, config: Config, transport: str) -> list[dict[str, int]]:
+        if config.balance != "auto" or (facts.grouping and facts.grouping.limits.tokens):
+            return super().memory_by_rank(facts, config, transport)
+        memory = self.worker_memory(facts, config.workers, transport)
+        sizes = plan_local_batches(self, facts, config).sizes
+        even_size = ceil_div(config.batch, config.workers)
+        return [memory | {"activations": memory["activations"] * size // even_size} for size in sizes]
 
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         pattern = self.pattern

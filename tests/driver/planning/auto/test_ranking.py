@@ -8,7 +8,7 @@ import weft
 from weft import AllReduce, cost
 from weft.config import Config, TaskRef
 from weft.driver.planning.auto.forecast import job_seconds
-from weft.driver.planning.auto.ranking import Forecast, close_ones, ranked, why_batches_matter, why_worse
+from weft.driver.planning.auto.ranking import Forecast, ranked, why_batches_matter, why_worse
 from weft.driver.request import make_config
 from weft.driver.resume_request import resized_config, resumed_config
 from weft.engine.facts import BufferFact, LoadingFacts
@@ -34,11 +34,6 @@ def known(job_s, **more):
 )
 def test_another_layout_must_fit_better_or_win_by_a_tenth(forecasts, best):
     assert ranked(forecasts)[0] == best
-
-
-def test_only_close_layouts_are_timed():
-    forecasts = {"allreduce": known(100), "a": known(126), "b": known(95), "c": Forecast(1, 99), "d": known(120)}
-    assert close_ones(forecasts) == ["allreduce", "b", "c", "d"]
 
 
 @pytest.mark.parametrize(

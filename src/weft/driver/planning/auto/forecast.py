@@ -12,61 +12,78 @@ from weft.driver.planning.auto.ranking import Forecast
 from weft.driver.planning.choices import Choices
 from weft.driver.planning.memory import memory_of
 from weft.engine.facts import Facts
+from weft.job.layouts import Layout, ranks_in
 from weft.patterns.registry import pattern_of
+from weft.plan import StepPlan
 
 FORWARD_SHARE = 1 / 3  # of a training step, in computing and in a split model's traffic
 SPLIT_CHECK_STEPS = 2  # the time that a split model takes to start, beyond that of a whole one
 
 
-def forecast_of(choices: Choices, done: int, tried_s: float = 0.0) -> Forecast:
-    """Predict the rest of a job that has had its preflight, after ``done`` steps.
+def step_of(choices: Choices) -> StepPlan:
+    resolved = choices.resolved
+    links = choices.transport.links(resolved.pattern, resolved.facts)
+    costs = resolved.pattern.costs
+    step = costs.step_time(resolved.facts, resolved.config, all_reduce_bytes_fn(links), choices.transport.name)
+    assert step is not None
+    return step
 
-    Args:
-        tried_s: The step time that a trial has measured, or 0.
-    """
+
+def forecast_of(choices: Choices, done: int) -> Forecast:
+    """Predict the rest of a job that has had its preflight, after ``done`` steps."""
     resolved = choices.resolved
     config, facts, pattern = resolved.config, resolved.facts, resolved.pattern
-    transport = choices.transport.name
-    links = choices.transport.links(pattern, facts)
-    step = pattern.costs.step_time(facts, config, all_reduce_bytes_fn(links), transport)
-    assert step is not None
-    step_s = tried_s or step.whole_s
+    step = step_of(choices)
 
     steps = choices.total_steps - done
     passes_s = step.seconds["computing"]
     if pattern.capabilities.splits_model:  # its validation communicates too
         passes_s = step.whole_s - step.seconds["optimizer"]
     return Forecast(
-        step_s=step_s,
-        job_s=job_seconds(facts, config, steps, step_s, passes_s),
-        memory_bytes=sum(memory_of(pattern, facts, config, transport).values()),
+        step_s=step.whole_s,
+        job_s=job_seconds(facts, config, steps, step.whole_s, passes_s),
+        memory_bytes=sum(memory_of(pattern, facts, config, choices.transport.name).values()),
         fits=choices.shortage is None,
-        is_timed=bool(tried_s),
     )
 
 
-def bound_of(config: Config, reference: Choices, done: int, preflight_s: float) -> Forecast:
-    """Return lower bounds for the layout of ``config``, from the preflight of another layout."""
+def bound_of(layout: Layout, config: Config, reference: Choices, done: int) -> Forecast:
+    """Return lower bounds for ``layout``, which has ``config``, from the preflight of a layout on the same hosts."""
     facts = reference.resolved.facts
-    if config.is_on_one_host:
-        facts = replace(facts, machines=facts.machines.on_one_host(config.workers))
-    step_s = perfect_step_s(reference, config.workers, facts)
+    completed = reference.resolved.config
+    config = with_defaults_of(completed, config)
+    if layout.workers < completed.workers:
+        facts = replace(facts, machines=facts.machines.only(ranks_in(layout, completed)))
+    step_s = perfect_step_s(reference, config.workers, facts, follows_speeds=layout.pattern != "sharded")
     if facts.machines.link:
         nbytes = pattern_of(config).costs.least_network_bytes(facts, config.workers)
         sending_s = nbytes / facts.machines.link.bytes_per_s
         step_s = max(step_s + min(sending_s, facts.machines.socket_s(nbytes)), sending_s)
 
     steps = reference.total_steps - done
-    return Forecast(step_s, preflight_s + job_seconds(facts, config, steps, step_s, step_s))
+    return Forecast(step_s, reference.preflight_s + job_seconds(facts, config, steps, step_s, step_s))
 
 
-def perfect_step_s(reference: Choices, workers: int, facts: Facts) -> float:
-    """Return the step time if ``workers`` on the hosts of ``facts`` divided one worker's step evenly among them."""
+def with_defaults_of(completed: Config, config: Config) -> Config:
+    """Return ``config`` with the task's defaults, which the preflight of ``completed`` has filled in."""
+    return replace(
+        config, batch=completed.batch, steps=completed.steps, epochs=completed.epochs, sampling=completed.sampling
+    )
+
+
+def perfect_step_s(reference: Choices, workers: int, facts: Facts, follows_speeds: bool = True) -> float:
+    """Return the step time if ``workers`` on the hosts of ``facts`` divided one worker's step without any loss.
+
+    Args:
+        follows_speeds: Whether faster workers can get more of the work.
+    """
     resolved = reference.resolved
     local_batches = resolved.pattern.workload.num_local_batches(resolved.config.workers)
     alone = replace(facts, profile=facts.profile.scaled(local_batches))
     alone_s = alone.profile.step_s + alone.exposed_loading_s
-    return alone_s / workers * facts.machines.slowdown(workers)
+    speeds = facts.machines.speeds(workers)
+    total_speed = sum(speeds) if follows_speeds else workers * min(speeds)
+    return alone_s / total_speed * facts.machines.crowding(workers)
 
 
 def job_seconds(facts: Facts, config: Config, steps: int, step_s: float, passes_s: float) -> float:

@@ -15,7 +15,6 @@ from weft.utils.manual_pages import first_sentences
 from weft.verification import Check, short_reason
 
 MARGIN = 1.1  # the factor by which another layout must beat allreduce
-CLOSE = 1.25  # predictions that differ by less than this factor may be in the wrong order
 
 
 class Forecast(NamedTuple):
@@ -25,14 +24,12 @@ class Forecast(NamedTuple):
         job_s: The time from now until the run ends.
         memory_bytes: The memory per worker, or 0 before the layout's preflight. The times are then lower bounds.
         fits: False if the memory may run out.
-        is_timed: Whether ``step_s`` was measured in a trial.
     """
 
     step_s: float
     job_s: float
     memory_bytes: int = 0
     fits: bool = True
-    is_timed: bool = False
 
     @property
     def is_bound(self) -> bool:
@@ -54,12 +51,6 @@ def ranked(forecasts: Mapping[str, Forecast]) -> list[str]:
 
 def is_near_perfect(allreduce: Forecast, perfect_step_s: float) -> bool:
     return allreduce.fits and allreduce.step_s <= MARGIN * perfect_step_s
-
-
-def close_ones(forecasts: Mapping[str, Forecast]) -> list[str]:
-    """Return the layouts whose order a trial could change, the best first."""
-    names = [name for name in ranked(forecasts) if forecasts[name].fits]
-    return [name for name in names if forecasts[name].job_s <= CLOSE * forecasts[names[0]].job_s]
 
 
 def why_batches_matter(facts: Facts, config: Config) -> str:

@@ -2,60 +2,45 @@
 
 Every layout starts with a lower bound on its time, which follows from the preflight of ``allreduce``. The best one then
 gets a preflight of its own, which replaces its bound by a forecast or drops it. That repeats until the best one has a
-forecast. Layouts that are close to it are timed, if the run is long enough.
+forecast.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import statistics
-import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 from msgspec.structs import replace
 
 from weft.clusters.base import Session
 from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint
-from weft.driver.planning import schedule_trial
 from weft.driver.planning.auto import ranking
-from weft.driver.planning.auto.forecast import bound_of, forecast_of, perfect_step_s
+from weft.driver.planning.auto.forecast import bound_of, forecast_of, perfect_step_s, with_defaults_of
+from weft.driver.planning.auto.layout_check import NO_ROOM, Checked, LayoutChecker, MachinesChanged
 from weft.driver.planning.auto.ranking import Forecast
-from weft.driver.planning.auto_choices import MeasureResults
 from weft.driver.planning.choices import Choices, with_timed_schedules
-from weft.driver.planning.fitting.fitter import CERTAIN_SHORTAGE, Fitter
 from weft.driver.planning.fitting.situation import Fit
 from weft.driver.planning.placement import place_processes
-from weft.errors import ConfigError, DataError, DeadlineExceeded, MemberFailed, TaskError, WeftError
-from weft.job.layouts import ALLREDUCE, ONE_HOST, Layout, in_layout, layout_flags, layouts_for
-from weft.patterns.registry import pattern_of
+from weft.errors import ConfigError
+from weft.job.layouts import ALLREDUCE, Layout, in_layout, layout_flags, layouts_for, ranks_in
 from weft.plan import Decision, LayoutPlan
-from weft.report.exporters import Observer, SilentObserver
+from weft.report.exporters import Observer
 from weft.utils.manual_pages import first_sentences, with_page
-from weft.utils.status import report_status
 
 UNKNOWN = Forecast(step_s=0.0, job_s=0.0)
-NO_ROOM = "It does not fit in memory."
-
-
-class MachinesChanged(Exception):
-    """A preflight has lost a host or a GPU. ``config`` is for the remaining workers."""
-
-    def __init__(self, config: Config) -> None:
-        self.config = config
+MORE_ROOM = 1.1  # the factor by which a host's memory must exceed another's to count as larger
 
 
 @dataclass
 class Candidate:
-    """The search state of one layout. It has a ``reason`` once it is dropped, and ``choices`` after its preflight."""
+    """The search state of one layout. It has a ``reason`` once it is dropped, and is ``checked`` by its preflight."""
 
     layout: Layout
     config: Config
     reason: str = ""
-    choices: Choices | None = None
-    fit: Fit | None = None
+    checked: Checked | None = None
     forecast: Forecast = UNKNOWN
 
 
@@ -63,6 +48,13 @@ def hosts_of(config: Config, session: Session) -> list[int]:
     """Return the number of workers that each host offers."""
     session.place(config.available_workers)
     return [1] * config.available_workers if session.is_virtual_network else list(map(len, session.hosts))
+
+
+def names_of_hosts(config: Config, session: Session) -> list[str]:
+    names, _ = session.place(config.available_workers)
+    if names and not session.is_virtual_network:
+        return [names[ranks[0]] for ranks in session.hosts]
+    return [f"host {position}" for position in range(config.available_workers)]
 
 
 def needs_layout(config: Config, session: Session) -> bool:
@@ -110,48 +102,38 @@ class Search:
         checkpoint: NewestCheckpoint | None,
         only_plan: bool,
     ) -> None:
-        self.inspect = inspect
+        self.config = config
         self.session = session
         self.observer = observer
-        self.checkpoint = checkpoint
         self.only_plan = only_plan
+        self.checker = LayoutChecker(inspect, session, checkpoint)
         self.done = checkpoint.step if checkpoint else 0
         self.hosts = hosts_of(config, session)
-        self.candidates = {layout.name: self._candidate(config, layout) for layout in layouts_for(self.hosts)}
+        self.host_names = names_of_hosts(config, session)
         self.reference: Choices | None = None
-        self.speeds: MeasureResults | None = None
-        self.num_preflights = 0
-        self.preflight_s = 0.0  # the duration of the reference's
 
-    def _candidate(self, config: Config, layout: Layout) -> Candidate:
-        assert config.auto is not None
+        # A layout on all hosts comes first, because its preflight shows the speed and the memory of each one.
+        layouts = sorted(layouts_for(self.hosts), key=lambda layout: bool(layout.idle))
+        self.candidates = {layout.name: self._candidate(layout) for layout in layouts}
+
+    def _candidate(self, layout: Layout, speeds: Sequence[float] = ()) -> Candidate:
+        assert self.config.auto is not None
         try:
-            candidate = Candidate(
-                layout, in_layout(config, layout, self.hosts), config.auto.failed.get(layout.name, "")
-            )
+            config = in_layout(self.config, layout, self.hosts, speeds)
         except ConfigError as error:
-            return Candidate(layout, config, first_sentences(error.message, 1))
-        saves_attributes = pattern_of(candidate.config).capabilities.saves_attributes
-        if self.checkpoint and self.checkpoint.has_attributes and not saves_attributes:
-            candidate.reason = "It would reset the attributes of the task or the model that training has changed."
-        return candidate
+            return Candidate(layout, self.config, first_sentences(error.message, 1))
+        failure = self.config.auto.failed.get(layout.name, "")
+        return Candidate(layout, config, self.checker.why_unable_to_resume(config) or failure)
 
     @property
     def forecasts(self) -> dict[str, Forecast]:
         return {name: each.forecast for name, each in self.candidates.items() if not each.reason}
 
     def run(self) -> tuple[Choices, Fit | None]:
-        best = self._best_checked()
-        if not self.only_plan:
-            self._time_close_ones()
-            best = self._best_checked()  # a trial may have changed the order
-        return self._settle(best), best.fit
-
-    def _best_checked(self) -> Candidate:
-        """Run preflights until the best layout has had one, and return that layout."""
-        while (best := self._best()).choices is None:
+        """Run preflights until the best layout has had one."""
+        while (best := self._best()).checked is None:
             self._check(best)
-        return best
+        return self._settle(best), best.checked.fit
 
     def _best(self) -> Candidate:
         if names := ranking.ranked(self.forecasts):
@@ -164,130 +146,64 @@ class Search:
 
     def _check(self, candidate: Candidate) -> None:
         """Run the preflight of a layout, and give it a forecast or a reason."""
-        name = candidate.layout.name
-        begun = time.monotonic()
-        try:
-            choices = self._preflight(candidate)
-        except (ConfigError, DataError, TaskError, MemberFailed) as error:
-            candidate.reason = self._reason_of(error, name)
-            if name == ALLREDUCE and ONE_HOST in self.candidates:
-                self.candidates[ONE_HOST].reason = candidate.reason
+        layout = candidate.layout
+        checked = self.checker.check(layout, candidate.config, self.reference, blames_task=layout.name == ALLREDUCE)
+        candidate.checked = checked
+        candidate.reason = checked.reason
+        if checked.choices is None:
             return
 
-        reference = self.reference or choices
-        candidate.reason = self._objection(candidate.layout, choices, reference)
-        candidate.choices = choices
-        candidate.forecast = forecast_of(choices, self.done)
+        candidate.forecast = forecast_of(checked.choices, self.done)
         if self.reference is None:
-            self.reference = choices
-            self.preflight_s = time.monotonic() - begun
-            self._bound_others()
+            self.reference = checked.choices
+            if not layout.idle:
+                self._bound_others(checked.choices)
         for other in self.candidates.values():
-            if other.layout.slower_than == name and candidate.forecast.fits and not candidate.reason:
-                other.reason = other.reason or f"It sends more than {name}, which fits in memory."
+            if other.layout.slower_than == layout.name and candidate.forecast.fits and not candidate.reason:
+                other.reason = other.reason or f"It sends more than {layout.name}, which fits in memory."
 
-    def _preflight(self, candidate: Candidate) -> Choices:
-        inspect = partial(self.inspect, times_schedules=False, speeds=self.speeds)
-        if self.num_preflights:
-            report_status(f"Checking the task for {candidate.layout.name}")
-            inspect = partial(inspect, observer=SilentObserver(), checks_hosts=False)
-        self.num_preflights += 1
-
-        def inspect_here(config: Config) -> Choices:
-            choices = inspect(config)
-            if choices.resolved.config.available_workers != config.available_workers:
-                raise MachinesChanged(choices.resolved.config)
-            return choices
-
-        fitter = Fitter(self.session)
-        fitter.rejected["shard"] = ""  # it is a candidate of its own
-        choices = fitter.plan(candidate.config, inspect_here, self.checkpoint, only_plan=False)
-        candidate.fit = fitter.latest
-        if choices.resolved.config.workers == sum(self.hosts):
-            self.speeds = choices.resolved.speeds or self.speeds
-        return choices
-
-    def _reason_of(self, error: WeftError, name: str) -> str:
-        """Return why ``error`` drops a layout. Raise it if it is not the layout's fault."""
-        if error.failure and (error.failure is CERTAIN_SHORTAGE or error.failure.is_out_of_memory):
-            return NO_ROOM
-        if name == ALLREDUCE or self.session.change:
-            raise error
-        return first_sentences(error.message.splitlines()[-1], 1)
-
-    def _objection(self, layout: Layout, choices: Choices, reference: Choices) -> str:
-        resolved = choices.resolved
-        facts = resolved.facts
-        is_divided = resolved.pattern.workload.splits_batches(resolved.config.workers)
-        if not layout.keeps_batches and is_divided and (why := ranking.why_batches_matter(facts, resolved.config)):
-            return why
-        return ranking.why_worse(resolved.pattern, facts, reference.resolved.facts)
-
-    def _bound_others(self) -> None:
-        """Use the first preflight to drop other layouts, or to bound their times."""
-        reference = self.reference
-        assert reference is not None
+    def _bound_others(self, reference: Choices) -> None:
+        """Use the first preflight to choose the hosts of the other layouts, and to drop those or bound their times."""
         facts, config = reference.resolved.facts, reference.resolved.config
-        allreduce = self.candidates[ALLREDUCE]
-        perfect_s = perfect_step_s(reference, config.workers, facts)
-        is_settled = allreduce.choices is not None and ranking.is_near_perfect(allreduce.forecast, perfect_s)
-        for candidate in self.candidates.values():
-            if candidate.reason or candidate.choices:
+        speeds = facts.machines.speeds(config.workers)
+        earlier = self.candidates
+        self.candidates = {}
+        for layout in layouts_for(self.hosts, speeds):
+            if layout.name in earlier and earlier[layout.name].checked:
+                self.candidates[layout.name] = earlier[layout.name]
                 continue
-            if is_settled:
-                candidate.reason = "It was not needed, because allreduce is within 10% of perfect scaling."
-            elif not candidate.layout.keeps_batches:
-                candidate.reason = ranking.why_batches_matter(facts, config)
+            candidate = self._candidate(layout, [speeds[rank] for rank in ranks_in(layout, config)])
+            self.candidates[layout.name] = candidate
+            candidate.reason = candidate.reason or self._why_not_needed(layout, reference)
             if not candidate.reason:
                 candidate.config = with_defaults_of(config, candidate.config)
-                candidate.forecast = bound_of(candidate.config, reference, self.done, self.preflight_s)
+                candidate.forecast = bound_of(layout, candidate.config, reference, self.done)
 
-    # -- trials
-
-    def _time_close_ones(self) -> None:
-        for candidate in self._affordable_close_ones():
-            if candidate.choices is None and not candidate.reason:
-                self._check(candidate)
-        checked = [each for each in self._affordable_close_ones() if each.choices]
-        for candidate in checked if len(checked) > 1 else ():
-            assert candidate.choices is not None
-            place_processes(candidate.config, self.session)
-            try:
-                step_s = self._time(candidate.layout.name, candidate.choices, candidate.forecast.step_s)
-            except (MemberFailed, DeadlineExceeded) as error:
-                candidate.reason = self._reason_of(error, candidate.layout.name)
-            else:
-                candidate.forecast = forecast_of(candidate.choices, self.done, step_s)
-
-    def _affordable_close_ones(self) -> list[Candidate]:
-        """Return the best of the close layouts, as far as their trials and missing preflights fit in the budget."""
-
-        def cost_s(candidate: Candidate) -> float:
-            trial_s = schedule_trial.trial_seconds([candidate.forecast.step_s])
-            return trial_s if candidate.choices else trial_s + self.preflight_s
-
-        close = [self.candidates[name] for name in ranking.close_ones(self.forecasts)]
-        while close and sum(map(cost_s, close)) > schedule_trial.TRIAL_FRACTION * close[0].forecast.job_s:
-            close.pop()
-        return close
-
-    def _time(self, name: str, choices: Choices, step_s: float) -> float:
-        report_status(f"Timing {name}")
-        turns = schedule_trial.time_alone(
-            choices.resolved, choices.transport.links, choices.total_steps, step_s, self.session
-        )
-        return statistics.median(turns)
+    def _why_not_needed(self, layout: Layout, reference: Choices) -> str:
+        facts, config = reference.resolved.facts, reference.resolved.config
+        allreduce = self.candidates.get(ALLREDUCE)
+        if allreduce is None:
+            return ""
+        perfect_s = perfect_step_s(reference, config.workers, facts)
+        if allreduce.checked and not allreduce.reason and ranking.is_near_perfect(allreduce.forecast, perfect_s):
+            return "It was not needed, because allreduce is within 10% of perfect scaling."
+        if layout.pattern == ALLREDUCE and allreduce.reason == NO_ROOM:
+            rooms = facts.machines.rooms(config.workers)
+            if min(rooms[rank] for rank in ranks_in(layout, config)) <= MORE_ROOM * min(rooms):
+                return NO_ROOM
+        return "" if layout.keeps_batches else ranking.why_batches_matter(facts, config)
 
     # -- the decision
 
     def _settle(self, best: Candidate) -> Choices:
         """Place the workers of the chosen layout, and record the decision."""
-        assert best.choices is not None
+        assert best.checked is not None
+        assert best.checked.choices is not None
         assert self.reference is not None
         place_processes(best.config, self.session)
-        if best.config.is_on_one_host:
+        if best.layout.idle:
             self.session.dismiss()  # the other hosts' workers
-        choices = with_timed_schedules(best.choices, self.done, self.only_plan, self.session, self.observer)
+        choices = with_timed_schedules(best.checked.choices, self.done, self.only_plan, self.session, self.observer)
 
         resolved = choices.resolved
         auto = resolved.config.auto
@@ -298,6 +214,11 @@ class Search:
             resolved=dataclasses.replace(resolved, config=config),
             decision=self._decision(best, config, resolved.facts.machines.device),
             early_facts=self.reference.resolved.facts,
+            others={
+                name: each.reason or each.checked.choices or ""
+                for name, each in self.candidates.items()
+                if each.checked and each is not best
+            },
         )
 
     def _decision(self, best: Candidate, config: Config, device: str) -> Decision:
@@ -307,16 +228,12 @@ class Search:
         for name in dict.fromkeys(names):
             forecast = forecasts.get(name, UNKNOWN)
             layouts.append(LayoutPlan(name=name, reason=self.candidates[name].reason, **forecast._asdict()))
+        idle = best.layout.idle
+        uses_only_first = idle == tuple(range(1, len(self.hosts)))
         return Decision(
             flags=layout_flags(config),
             layouts=layouts,
-            idle_hosts=len(self.hosts) - 1 if config.is_on_one_host else 0,
+            idle_hosts=len(idle),
+            idle_names=[] if uses_only_first else [self.host_names[host] for host in idle],
             is_untested=device != "cpu",
         )
-
-
-def with_defaults_of(completed: Config, config: Config) -> Config:
-    """Return ``config`` with the task's defaults, which the preflight of ``completed`` has filled in."""
-    return replace(
-        config, batch=completed.batch, steps=completed.steps, epochs=completed.epochs, sampling=completed.sampling
-    )

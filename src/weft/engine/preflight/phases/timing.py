@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections import defaultdict
+from contextlib import suppress
 
 from weft.codecs.spec import AUTO
 from weft.cost import StepCost
-from weft.engine.checks.trial_pass import passes_for, trial_pass
+from weft.engine.checks.trial_pass import isolated, passes_for, trial_pass
 from weft.engine.facts import Facts
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.few_examples import FEW
@@ -19,6 +20,21 @@ GROWTH = 4  # from one timed batch size to the next
 MIN_RISE = 1.5  # from the shortest step to the longest. Noise could explain less.
 BUDGET_S = 0.5  # for a step that could be extrapolated, and for all steps if any is repeated
 MAX_REPEATS = 3
+SPEED_BUDGET_S = 1.0  # after which the comparison of the hosts repeats no further pass
+SPEED_REPEATS = 5
+
+
+@passes_for("speed")
+def add_first_pass(trial: TriedTask, facts: Facts) -> Facts:
+    """Time the passes of the trial step again. All hosts do this with the same batch, and noise only slows it."""
+    seconds: list[float] = []
+    with suppress(Exception):  # the hosts then count as equal
+        while len(seconds) < SPEED_REPEATS and sum(seconds) < SPEED_BUDGET_S:
+            with isolated(trial.model, attributes=trial.step.changed_attributes):
+                begin = synchronized_time()
+                trial_pass(trial.task, trial.model, trial.first_batch, backward=True, undo=False)
+                seconds.append(synchronized_time() - begin)
+    return facts.with_profile(first_pass_s=Abridgement.of(trial.model).time_ratio * min(seconds, default=0.0))
 
 
 @passes_for("timing")

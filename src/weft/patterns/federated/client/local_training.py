@@ -15,11 +15,12 @@ from weft.data.partition import Indices
 from weft.data.seeding import key_int, shuffled
 from weft.engine.feed.batches import check_loss, count_examples, differentiable_loss
 from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.local_batches import MIN_BATCH_WITH_STATISTICS
 from weft.engine.model.precision import initial_gradient
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.engine.step.forward_backward import LocalLoss, Precision
-from weft.engine.step.training_data import MIN_BATCH_WITH_STATISTICS, split_microbatches
+from weft.engine.step.training_data import split_microbatches
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.rounds import RoundRequest
