@@ -8,7 +8,7 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from tests.support.facts import MB, changed, facts_of
+from tests.support.facts import MB, facts_of
 
 import weft
 from weft.config import Config, TaskRef
@@ -89,19 +89,12 @@ def with_second_worker(facts, **resources):
     return msgspec.structs.replace(facts, machines=msgspec.structs.replace(facts.machines, workers=workers))
 
 
-@pytest.mark.parametrize("pattern", [weft.AllReduce(), weft.Sharded(), weft.Pipeline()], ids=str)
+@pytest.mark.parametrize("pattern", [weft.AllReduce(), weft.Sharded()], ids=str)
 def test_the_slowest_worker_determines_the_computing_time(pattern):
-    facts = facts_of(microbatches=4 * (pattern.name == "pipeline"))
+    facts = facts_of()
     config = Config(task=TaskRef("none"), pattern=pattern.name, workers=2, batch=8, steps=10)
     equal, unequal = (
         pattern.costs.step_time(each, config, lambda nbytes, world: nbytes, "shm").seconds["computing"]
         for each in (facts, with_second_worker(facts, speed=0.5))
     )
     assert unequal == pytest.approx(2 * equal)
-
-
-def test_a_pipeline_must_fit_the_worker_with_the_least_memory():
-    facts = changed(facts_of(microbatches=4), memory_left=4000 * MB)
-    placement = weft.Pipeline().placement
-    assert "closest to the limit" not in placement.choose(facts, 2).why
-    assert "closest to the limit of 1 MB" in placement.choose(with_second_worker(facts, gpu_bytes=10**6), 2).why

@@ -29,6 +29,7 @@ from weft.engine.facts import Facts
 from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import Event
 from weft.job.measurements import remaining_candidates
+from weft.patterns.model_parallel.layout import MeshLayout
 from weft.patterns.model_parallel.planning.schedule_choice import (
     MAX_CANDIDATES,
     MAX_SLOWDOWN,
@@ -121,7 +122,7 @@ def settled_in(resolved: Resolved) -> PipelineChoice:
 @pytest.mark.parametrize(("workers", "output_mb"), [(2, 0), (2, 8), (4, 1)])
 def test_candidates_are_the_fastest_predicted_and_the_simplest(workers: int, output_mb: int) -> None:
     pattern, facts = Pipeline(), facts_of(microbatches=8, output_bytes=output_mb * MB)
-    ranked = _rank(ScheduleInputs(facts, pattern.pipelined), pattern.pipelined, workers)
+    ranked = _rank(ScheduleInputs(facts, pattern.layout(workers)), pattern.pipelined)
     found = pattern.placement.candidates(facts, workers)
     chosen = pattern.placement.choose(facts, workers)
     assert chosen is not None
@@ -146,8 +147,8 @@ def test_candidates_are_the_fastest_predicted_and_the_simplest(workers: int, out
 
 
 def test_schedules_that_do_not_fit_are_not_tried() -> None:
-    facts = facts_of(microbatches=8, memory_left=4 * 100 * MB)
-    assert _rank(ScheduleInputs(facts, Pipeline().pipelined), Pipeline().pipelined, 2)[0].fits is False
+    facts = facts_of(microbatches=8, gpu_memory_left=100 * MB)
+    assert _rank(ScheduleInputs(facts, MeshLayout(pipeline=2)), Pipeline().pipelined)[0].fits is False
     assert Pipeline(trial="always").placement.candidates(facts, 2) == []
 
 

@@ -17,6 +17,7 @@ import weft
 from weft.config import PipelineChoice
 from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
+from weft.patterns.model_parallel.layout import MeshLayout
 from weft.patterns.model_parallel.planning.schedule_choice import PipelineOptions, PipelinePlanner
 from weft.testing import kill
 
@@ -452,7 +453,7 @@ def test_no_stage_ends_in_a_tower_that_some_batches_skip():
     def first_stage(optional):
         items = [replace(item, forward_s=100.0 if k < 2 else 1.0) for k, item in enumerate(pipeline.items)]
         slow_tower = facts.with_family(replace(pipeline, items=items, optional=optional))
-        return PipelinePlanner(slow_tower, PipelineOptions("1f1b"), 2).best().items[0]
+        return PipelinePlanner(slow_tower, PipelineOptions("1f1b"), MeshLayout(pipeline=2)).best().items[0]
 
     assert first_stage([]) == 1
     assert first_stage(pipeline.optional) == 3

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import statistics
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal, Self
 
@@ -21,6 +22,7 @@ from weft.cost import BytesFor
 from weft.data.partition import parse as parse_partitioner
 from weft.engine.aspects import (
     EXCHANGE_STATE,
+    LOOP_S,
     Capabilities,
     CostModel,
     ExtraState,
@@ -206,17 +208,25 @@ class SplitCosts(CostModel[SplitPattern]):
     def worker_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
         return forecast.worker_memory(self.pattern.split(facts, workers), transport)
 
+    def memory_by_rank(self, facts: Facts, config: Config, transport: str) -> list[dict[str, int]]:
+        split = self.pattern.split_for(facts, config)
+        return split.by_rank(forecast.memory_by_pipeline_rank(split, transport))
+
     def least_network_bytes(self, facts: Facts, workers: int) -> int:
         layout = self.pattern.layout(workers)
         return 0 if layout.pipeline * layout.tensor > 1 else forecast.network_bytes(self.pattern.split(facts, workers))
 
     def state_memory(self, facts: Facts, workers: int, transport: str) -> dict[str, int]:
+        """Return the state of the worker with the least room, because it is compared with that room."""
         if self.pattern.layout(workers).pipeline > 1 and PipelineFacts.find(facts) is None:
-            # The preflight has not reached the stages, so assume that they divide the model evenly.
-            memory = forecast.worker_memory(ModelSplit(facts, MeshLayout(sharded=workers)), transport)
-            del memory["activations"]
+            # The preflight has not reached the stages, so assume that they divide the model in proportion to the rooms.
+            rooms = facts.machines.rooms(workers)
+            share = min(rooms) / statistics.fmean(rooms) if all(rooms) else 1.0
+            even = forecast.worker_memory(ModelSplit(facts, MeshLayout(sharded=workers)), transport)
+            memory = {purpose: round(share * nbytes) for purpose, nbytes in even.items()}
         else:
-            memory = super().state_memory(facts, workers, transport)
+            memory = forecast.smallest_worker_memory(self.pattern.split(facts, workers), transport)
+        del memory["activations"]
         return without_unknown_gathers(memory, facts)
 
     def activation_bytes(self, facts: Facts) -> int:
@@ -240,7 +250,27 @@ class SplitCosts(CostModel[SplitPattern]):
         return forecast.pass_seconds(self.pattern.split_for(facts, config), unsplit_s)
 
     def optimizer_share(self, facts: Facts, config: Config, transport: str) -> float:
-        return self.pattern.split_for(facts, config).held_trainable_bytes / facts.model.trainable_bytes
+        # ``step_time`` applies the share to the slowest worker, which may have a small stage.
+        split = self.pattern.split_for(facts, config)
+        held = zip(split.trainable_bytes_by_pipeline_rank, split.speeds, strict=True)
+        return max(nbytes / speed for nbytes, speed in held) * min(split.speeds) / facts.model.trainable_bytes
+
+    def busy_seconds(self, facts: Facts, config: Config, transport: str, examples: Sequence[float]) -> list[float]:
+        split = self.pattern.split_for(facts, config)
+        crowding = facts.machines.crowding(config.workers)
+        if split.chosen is None:
+            unsplit = (crowding * self.passes_s(facts, config, count) for count in examples)
+            passes = [forecast.pass_seconds(split, seconds)["computing"] for seconds in unsplit]
+        else:  # the simulation shares the cores
+            full = split.by_rank(split.planner.simulate(split.chosen, speeds=()).busy_s)
+            local_batch = config.batch / split.layout.shares
+            passes = [seconds * count / local_batch for seconds, count in zip(full, examples, strict=True)]
+        _, optimizer_s = self.local_seconds(facts, config)
+        held = split.by_rank(split.trainable_bytes_by_pipeline_rank)
+        return [
+            passes_s + crowding * (LOOP_S + optimizer_s * nbytes / facts.model.trainable_bytes)
+            for passes_s, nbytes in zip(passes, held, strict=True)
+        ]
 
     def exchange_s(
         self, facts: Facts, config: Config, bytes_for: BytesFor, transport: str, seconds: Mapping[str, float]

@@ -56,25 +56,24 @@ def test_fast_links_favor_zero_bubble_and_slow_links_favor_gpipe() -> None:
 
 
 def test_schedules_over_the_memory_limit_rank_last_and_are_not_chosen() -> None:
-    ranked = rank_schedules(BLOCKS, 4, 16, SLOW, memory_bytes=1.2e9)
+    ranked = rank_schedules(BLOCKS, 4, 16, SLOW, memory_bytes=[1.2e9] * 4)
     fits = [one.fits for one in ranked]
     assert fits == sorted(fits, reverse=True)
     assert {True, False} == set(fits)
-    assert all((max(one.memory_bytes) <= 1.2e9) == one.fits for one in ranked)
+    assert all((max(one.memory.needed) <= 1.2e9) == one.fits for one in ranked)
     assert best(ranked).fits
     assert not next(one for one in ranked if one.words == "gpipe").fits, "6 blocks a rank, 16 microbatches: 2.5 GB"
-    assert re.search(r"; gpipe would take .* s but needs 2.52 GB of memory \(limit 1.2 GB\)$", why(ranked))
-    with pytest.raises(
-        ConfigError,
-        match=r"No schedule fits in 700 MB per rank. The closest is 1f1b, which needs 1.08 GB when its stages are balanced for speed. Use",
-    ):
-        best(rank_schedules(BLOCKS, 4, 16, memory_bytes=7e8, schedules=["1f1b", "gpipe"]))
+    assert re.search(r"; gpipe would take .* s but needs [\d.]+ GB of memory \(limit 1.2 GB per worker\)$", why(ranked))
+    too_small = rank_schedules(BLOCKS, 4, 16, memory_bytes=[7e8] * 4, schedules=["1f1b", "gpipe"])
+    assert re.fullmatch(
+        r"1f1b: closest to the limit, at 9\d\d MB of memory \(limit 700 MB per worker\)", why(too_small)
+    )
 
 
 def test_a_memory_limit_can_change_the_partition() -> None:
     """1f1b holds 4 microbatches on rank 0 and one on rank 3, which can take blocks from it."""
     free = rank_schedules(BLOCKS, 4, 16, schedules=["1f1b"])[0]
-    tight = rank_schedules(BLOCKS, 4, 16, schedules=["1f1b"], memory_bytes=1e9)[0]
+    tight = rank_schedules(BLOCKS, 4, 16, schedules=["1f1b"], memory_bytes=[1e9] * 4)[0]
     assert [len(stage) for stage in free.partition] == [6, 6, 6, 6]
     assert tight.fits
     assert len(tight.partition[0]) == 5

@@ -19,11 +19,11 @@ from weft.engine.pattern import Pattern
 from weft.job.saving import Saving
 from weft.patterns import registry
 from weft.patterns.model_parallel.base import SplitPattern
+from weft.patterns.model_parallel.layout import MeshLayout
 from weft.patterns.model_parallel.pattern import Mesh, Pipeline, Sharded, Tensor
 from weft.patterns.model_parallel.planning.schedule.choose import best, rank_schedules
 from weft.patterns.model_parallel.planning.schedule_choice import (
     ACTION_S,
-    PipelineOptions,
     ScheduleInputs,
     pair_name,
     pairs_of,
@@ -113,7 +113,7 @@ def test_data_parallel_replicas_all_reduce_only_their_shard() -> None:
 def test_pipeline_replicas_all_reduce_only_their_stage() -> None:
     facts = facts_of(microbatches=8, link=SPEED)
     step = predicted(Mesh(data=2, pipeline=2), 4, facts)
-    costs = ScheduleInputs(facts, PipelineOptions()).costs
+    costs = ScheduleInputs(facts, MeshLayout(pipeline=2)).costs
     flow = best(rank_schedules(costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), action_s=ACTION_S, cores=4.0)).predicted
     assert step.seconds == pytest.approx(
         {

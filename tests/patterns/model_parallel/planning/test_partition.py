@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import random
 from collections.abc import Sequence
 from itertools import combinations, pairwise
 from typing import Any
@@ -38,21 +40,31 @@ def all_cuts(blocks: Sequence[Cost], stages: int) -> list[list[range]]:
 
 
 def measured(
-    blocks: Sequence[Cost], cut: Sequence[range], ranks: Sequence[int], held: Sequence[int] = ()
+    blocks: Sequence[Cost],
+    cut: Sequence[range],
+    ranks: Sequence[int],
+    held: Sequence[int] = (),
+    speeds: Sequence[float] = (),
 ) -> dict[str, Any]:
     stages = [total(blocks[k] for k in stage) for stage in cut]
     num_ranks = max(ranks) + 1
     by_rank = [[s for s in range(len(stages)) if ranks[s] == rank] for rank in range(num_ranks)]
-    seconds = [sum(stages[s].seconds for s in own) for own in by_rank]
-    rounds = [max(stages[own[k]].seconds for own in by_rank) for k in range(len(by_rank[0]))]
+    stage_s = [stage.seconds / (speeds[rank] if speeds else 1) for stage, rank in zip(stages, ranks, strict=True)]
+    seconds = [sum(stage_s[s] for s in own) for own in by_rank]
+    rounds = [max(stage_s[own[k]] for own in by_rank) for k in range(len(by_rank[0]))]
     is_v = len(ranks) == 2 * num_ranks and ranks[-1] == 0 and num_ranks > 1
     return {
         "pace": max(seconds) if is_v else sum(rounds),
         "rank": max(seconds),
-        "stage": max(stage.seconds for stage in stages),
+        "stage": max(stage_s),
         "bytes": sum(2 * stages[s].output_bytes for s in range(len(stages) - 1) if ranks[s] != ranks[s + 1]),
         "memory": tuple(
-            sum(stages[s].state_bytes + (held or [1] * len(stages))[s] * stages[s].activation_bytes for s in own)
+            sum(stages[s].state_bytes + stages[s].exchange_bytes for s in own)
+            + max(
+                sum((held[s] if held else 1) * stages[s].activation_bytes for s in own),
+                sum(stages[s].step_bytes for s in own),
+            )
+            + max(stages[s].scratch_bytes for s in own)
             for own in by_rank
         ),
     }
@@ -63,7 +75,7 @@ def partitioned(blocks: Sequence[Cost], ranks: Sequence[int], **options: Any) ->
     stages = partition(blocks, ranks, **options)
     assert [k for stage in stages for k in stage] == list(range(len(blocks)))
     assert all(stages)
-    return measured(blocks, stages, ranks, options.get("in_flight", ())) | {"stages": stages}
+    return measured(blocks, stages, ranks, options.get("in_flight", ()), options.get("speeds", ())) | {"stages": stages}
 
 
 @few_examples
@@ -85,12 +97,10 @@ def test_one_stage_per_rank_is_fastest_within_the_memory_limit(
     stages = data.draw(st.integers(1, len(blocks)))
     ways = [measured(blocks, cut, range(stages)) for cut in all_cuts(blocks, stages)]
     fit = [w for w in ways if max(w["memory"]) <= allowed]
+    found = partitioned(blocks, range(stages), memory_bytes=[allowed] * stages)
     if not fit:
-        least = min(max(w["memory"]) for w in ways)
-        with pytest.raises(ConfigError, match=f"With the best partition, one rank still needs {least:g} B"):
-            partitioned(blocks, range(stages), memory_bytes=allowed)
+        assert max(found["memory"]) == min(max(w["memory"]) for w in ways)
         return
-    found = partitioned(blocks, range(stages), memory_bytes=allowed)
     assert found["rank"] == pytest.approx(min(w["rank"] for w in fit))
     assert max(found["memory"]) <= allowed
 
@@ -122,19 +132,13 @@ def test_several_stages_per_rank_are_optimal_for_many_microbatches(
 def test_several_stages_on_a_rank_within_memory(
     blocks: list[Cost], shape: tuple[Any, int, int], allowed: float
 ) -> None:
-    """Moving stage boundaries does not always find the fastest partition, but its result fits in memory."""
+    """Moving stage boundaries does not always find the fastest partition that fits."""
     ranks = place(*shape)
     fit = [w for cut in all_cuts(blocks, 4) if max((w := measured(blocks, cut, ranks))["memory"]) <= allowed]
-    if not fit:
-        with pytest.raises(ConfigError, match="With the best partition found"):
-            partitioned(blocks, ranks, memory_bytes=allowed)
+    found = partitioned(blocks, ranks, memory_bytes=[allowed] * 2)
+    if max(found["memory"]) > allowed:
+        event("missed" if fit else "nothing fits")
         return
-    try:
-        found = partitioned(blocks, ranks, memory_bytes=allowed)
-    except ConfigError:
-        event("missed")
-        return
-    assert max(found["memory"]) <= allowed
     assert found["pace"] >= min(w["pace"] for w in fit) * (1 - 1e-9)
     if max(partitioned(blocks, ranks)["memory"]) <= allowed:
         assert found == partitioned(blocks, ranks)
@@ -194,7 +198,7 @@ def test_memory_limit_takes_priority_over_communication() -> None:
         Cost(forward_s=1, state_bytes=1, **one),
     ]
     assert partitioned(blocks, range(2))["stages"] == (range(2), range(2, 3))
-    assert partitioned(blocks, range(2), memory_bytes=8)["stages"] == (range(1), range(1, 3))
+    assert partitioned(blocks, range(2), memory_bytes=[8, 8])["stages"] == (range(1), range(1, 3))
 
 
 @pytest.mark.parametrize("shape", [("looped", 2, 2), ("v", 2, 2)])
@@ -203,7 +207,66 @@ def test_boundaries_move_until_the_stages_fit_in_memory(shape: tuple[Any, int, i
     blocks = [*even(1, state_bytes=4), *even(7, state_bytes=1)]
     ranks = place(*shape)
     assert max(partitioned(blocks, ranks)["memory"]) == 7
-    found = partitioned(blocks, ranks, memory_bytes=6)
+    found = partitioned(blocks, ranks, memory_bytes=[6, 6])
     assert found["memory"] == (6, 5)
     fit = [w for cut in all_cuts(blocks, 4) if max((w := measured(blocks, cut, ranks))["memory"]) <= 6]
     assert found["pace"] == min(w["pace"] for w in fit)
+
+
+# -- unequal ranks
+
+SHAPES = [("looped", 2, 1), ("looped", 4, 1), ("looped", 2, 2), ("looped", 3, 2), ("v", 2, 2), ("v", 3, 2)]
+
+
+def random_case(seed: int, ranks: Sequence[int]) -> tuple[list[Cost], list[float], list[int]]:
+    """Return blocks, the speed of each rank, and the micro-batches that each stage holds."""
+    rng = random.Random(seed)
+    sizes = ("output_bytes", "activation_bytes", "state_bytes", "exchange_bytes", "step_bytes", "scratch_bytes")
+    blocks = [
+        Cost(
+            forward_s=rng.uniform(0.1, 3),
+            input_gradient_s=0,
+            weight_gradient_s=0,
+            **{name: rng.randint(1, 6) for name in sizes},
+        )
+        for _ in range(rng.randint(len(ranks), 10))
+    ]
+    return blocks, [rng.uniform(0.2, 3) for _ in set(ranks)], [rng.randint(1, 3) for _ in ranks]
+
+
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
+def test_unequal_speeds_get_the_best_pace(shape: tuple[Any, int, int]) -> None:
+    ranks = place(*shape)
+    for seed in range(25):
+        blocks, speeds, _ = random_case(seed, ranks)
+        found = partitioned(blocks, ranks, speeds=speeds, microbatches=10**7)
+        best = min(measured(blocks, cut, ranks, speeds=speeds)["pace"] for cut in all_cuts(blocks, len(ranks)))
+        assert found["pace"] == pytest.approx(best, rel=1e-5), seed
+
+
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
+def test_unequal_limits_are_met_or_approached(shape: tuple[Any, int, int]) -> None:
+    """The search is exact for one stage per rank. Otherwise, it may end a little above the lowest load."""
+    ranks = place(*shape)
+    excesses = []
+    for seed in range(25):
+        blocks, speeds, held = random_case(seed, ranks)
+        ways = [measured(blocks, cut, ranks, held, speeds) for cut in all_cuts(blocks, len(ranks))]
+        rng = random.Random(seed)
+        limits = [rng.uniform(0.8, 1.5) * nbytes for nbytes in rng.choice(ways)["memory"]]
+        found = partitioned(blocks, ranks, speeds=speeds, in_flight=held, memory_bytes=limits)
+        for way in (found, *ways):
+            way["load"] = max(1, *(nbytes / limit for nbytes, limit in zip(way["memory"], limits, strict=True)))
+        load, pace = min((way["load"], way["pace"]) for way in ways)
+        excesses.append(found["load"] / load - 1)
+        if shape[2] == 1 and load == 1:
+            assert found["pace"] == pytest.approx(pace), seed
+    assert sum(excess > 1e-9 for excess in excesses) <= (0 if shape[2] == 1 else 2)
+
+
+@pytest.mark.parametrize("shape", SHAPES, ids=str)
+def test_equal_speeds_and_ample_limits_change_nothing(shape: tuple[Any, int, int]) -> None:
+    ranks = place(*shape)
+    blocks = even(11, output_bytes=1, state_bytes=1)
+    limits = [1e3, math.inf, 1e6, 1e4][: shape[1]]
+    assert partition(blocks, ranks, speeds=[0.7] * shape[1], memory_bytes=limits) == partition(blocks, ranks)

@@ -8,21 +8,25 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.support.facts import MB, NUM_BLOCKS, changed, facts_of
+from tests.support.facts import MB, changed, facts_of
 from tests.support.tiers import rest_full
 
 from weft.clusters.base import LinkSpec
 from weft.codecs.selection import LinkRow
-from weft.config import Config, TaskRef
+from weft.config import Config, Measurements, TaskRef
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.driver.planning.auto_choices import MeasureResults, Resolved, representative_pairs, resolve
 from weft.engine.facts import Facts
+from weft.engine.machines import LIBRARY_BYTES, PROCESS_BYTES
 from weft.job.measurements import MeasureRequest
 from weft.patterns import registry
+from weft.patterns.model_parallel.layout import MeshLayout
 from weft.patterns.model_parallel.pattern import Mesh, Pipeline
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule.choose import best, rank_schedules
 from weft.patterns.model_parallel.planning.schedule_choice import (
+    ACCUMULATION_COPIES,
+    USABLE_SHARE,
     ChosenPipeline,
     PipelineOptions,
     PipelinePlanner,
@@ -110,7 +114,7 @@ def test_the_schedule_is_the_best_for_the_link_that_was_measured(
     assert taken(found)[0] == SCHEDULES[speed]
     truth = best(
         rank_schedules(
-            ScheduleInputs(facts, PipelineOptions()).costs, 2, 8, speed, stages_per_rank=(1, 2), cores=8.0 / 2
+            ScheduleInputs(facts, MeshLayout(pipeline=2)).costs, 2, 8, speed, stages_per_rank=(1, 2), cores=8.0 / 2
         )
     )
     assert taken(found) == (truth.schedule.name, truth.partition)
@@ -269,7 +273,7 @@ def test_a_pattern_without_a_pipeline_records_no_choice(monkeypatch: pytest.Monk
 
 
 def choose(facts: Facts, asked: PipelineOptions, workers: int) -> ChosenPipeline:
-    planner = PipelinePlanner(facts, asked, workers)
+    planner = PipelinePlanner(facts, asked, MeshLayout(pipeline=workers, tensor=asked.tensor))
     return planner.expand(planner.best())
 
 
@@ -287,17 +291,22 @@ def test_the_choice_respects_the_memory_of_a_host(per_host: int) -> None:
     slow = {"between_hosts": True, "output_bytes": 8 * MB}  # where it is better to send less, and hold more
     free = facts_of(microbatches=8, per_host=per_host, activation_bytes=1600 * MB, **slow)
     most = taken_bytes(free, 2)
-    tight = changed(free, memory_left=int(per_host * 0.9 * most))
+
+    def with_room(nbytes: float) -> Facts:
+        room = (nbytes + ACCUMULATION_COPIES * 10 * MB) / USABLE_SHARE
+        return changed(free, memory_left=int(LIBRARY_BYTES + per_host * (PROCESS_BYTES + room)))
+
+    tight = with_room(0.9 * most)
     assert taken_bytes(tight, 2) <= 0.9 * most
     assert choose(tight, PipelineOptions(), 2).program.schedule != choose(free, PipelineOptions(), 2).program.schedule
-    assert taken_bytes(changed(free, memory_left=int(per_host * 1.01 * most)), 2) == most
+    assert taken_bytes(with_room(1.01 * most), 2) == most
 
 
 def test_workers_that_share_a_core_have_no_bubbles_to_fill() -> None:
     facts = facts_of(microbatches=8, cores=1.0, per_host=2)
     truth = best(
         rank_schedules(
-            ScheduleInputs(facts, PipelineOptions()).costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), cores=1.0
+            ScheduleInputs(facts, MeshLayout(pipeline=2)).costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), cores=1.0
         )
     )
     assert choose(facts, PipelineOptions(), 2).program.schedule == truth.schedule.name == "1f1b"
@@ -305,17 +314,14 @@ def test_workers_that_share_a_core_have_no_bubbles_to_fill() -> None:
 
 
 def test_if_nothing_fits_the_closest_schedule_is_chosen_and_reported() -> None:
-    chosen = choose(facts_of(microbatches=8, memory_left=MB), PipelineOptions(), 2)
-    assert "closest to the limit of 262 kB per worker" in chosen.why
-    known = ScheduleInputs(facts_of(microbatches=8), PipelineOptions())
-    ranked = rank_schedules(known.costs, 2, 8, UNMEASURED, stages_per_rank=(1, 2), cores=4.0)
-    assert max(chosen.activation_bytes) + NUM_BLOCKS / 2 * 40 * MB == min(max(one.memory_bytes) for one in ranked)
+    chosen = choose(facts_of(microbatches=8, gpu_memory_left=10**6), PipelineOptions(), 2)
+    assert "closest to the limit, at 220 MB of memory (limit 950 kB per worker)" in chosen.why
 
 
 def test_between_hosts_a_slower_link_is_assumed() -> None:
     facts = facts_of(microbatches=8)
-    assert ScheduleInputs(facts, PipelineOptions()).speed == UNMEASURED
-    assert ScheduleInputs(changed(facts, between_hosts=True), PipelineOptions()).speed == GIGABIT
+    assert ScheduleInputs(facts, MeshLayout(pipeline=2)).speed == UNMEASURED
+    assert ScheduleInputs(changed(facts, between_hosts=True), MeshLayout(pipeline=2)).speed == GIGABIT
 
 
 def test_the_choice_survives_serialization_of_the_facts() -> None:
@@ -329,15 +335,18 @@ def test_the_choice_survives_serialization_of_the_facts() -> None:
 def test_tensor_parallelism_reduces_the_time_and_memory_of_a_stage() -> None:
     facts = facts_of(microbatches=8, tensor=2, activation_bytes=1600 * MB)
     assert facts.tensor is not None
-    whole, halved = ScheduleInputs(facts, PipelineOptions()), ScheduleInputs(facts, PipelineOptions(tensor=2))
+    whole, halved = (
+        ScheduleInputs(facts, MeshLayout(pipeline=2)),
+        ScheduleInputs(facts, MeshLayout(pipeline=2, tensor=2)),
+    )
     computed = facts.tensor.compute_s / (facts.step_s - facts.optimizer_s)
     kept = facts.tensor.activation_bytes / facts.activation_bytes
     assert 0 < computed < 1
     assert 0 < kept < 1
-    for one, other, state in zip(whole.costs, halved.costs, whole.state, strict=True):
+    for one, other in zip(whole.costs, halved.costs, strict=True):
         assert other.seconds == pytest.approx(computed * one.seconds)
         assert other.activation_bytes == pytest.approx(kept * one.activation_bytes)
         assert other.output_bytes == one.output_bytes  # stage outputs are not sharded
-        assert other.state_bytes < state
+        assert other.state_bytes < one.state_bytes
     held = [choose(facts, PipelineOptions("1f1b", tensor=degree), 2).activation_bytes for degree in (1, 2)]
     assert held[1] == pytest.approx([kept * nbytes for nbytes in held[0]])

@@ -12,15 +12,15 @@ from weft.patterns.model_parallel.planning.data_axis import ReplicaPlan
 from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
 from weft.patterns.model_parallel.planning.model_split import ModelSplit, dense, trainable
 from weft.patterns.model_parallel.planning.pipeline_axis import PipelinePlan
+from weft.patterns.model_parallel.planning.schedule_choice import overhead_bytes, rooms_by_pipeline_rank
 from weft.patterns.model_parallel.planning.sharding_axis import ShardingPlan
 from weft.patterns.model_parallel.planning.tensor_axis import TensorPlan
 from weft.plan import LinkPlan
 
 AXIS_PLANS: tuple[type[AxisPlan], ...] = (TensorPlan, ShardingPlan, PipelinePlan, ReplicaPlan)  # innermost first
-#: The most that a CPU worker with sharded parameters holds besides its tensors. It is fitted to a 30M Llama.
-OVERHEAD_BYTES = 32 << 20
-#: Pipelines between hosts with CPUs took 1.1 to 1.5 times their simulated step, for an MLP and a small BERT.
+#: Between hosts whose only core also sends, pipelines of an MLP and a small BERT took 1.1-1.5x their simulated step.
 PIPELINE_SLOWDOWN = 1.3
+SIMILAR_ROOMS = 1.1  # amounts of free memory that differ by less than this factor count as equal
 
 
 def axes_of(split: ModelSplit) -> list[AxisPlan]:
@@ -79,24 +79,31 @@ def network_bytes(split: ModelSplit) -> int:
 
 def worker_memory(split: ModelSplit, transport: str) -> dict[str, int]:
     """Predict the memory of the worker that needs the most, in bytes per purpose."""
-    workers = (_memory_at(split, pipeline_rank, transport) for pipeline_rank in range(split.layout.pipeline))
-    return max(workers, key=lambda memory: sum(memory.values()))
+    return max(memory_by_pipeline_rank(split, transport), key=lambda memory: sum(memory.values()))
+
+
+def smallest_worker_memory(split: ModelSplit, transport: str) -> dict[str, int]:
+    """Return ``worker_memory`` among the workers that have the least room."""
+    rooms = rooms_by_pipeline_rank(split.facts, split.layout)
+    smallest = (k for k, room in enumerate(rooms) if room <= SIMILAR_ROOMS * min(rooms))
+    return max((_memory_at(split, k, transport) for k in smallest), key=lambda memory: sum(memory.values()))
+
+
+def memory_by_pipeline_rank(split: ModelSplit, transport: str) -> list[dict[str, int]]:
+    return [_memory_at(split, pipeline_rank, transport) for pipeline_rank in range(split.layout.pipeline)]
 
 
 def _memory_at(split: ModelSplit, pipeline_rank: int, transport: str) -> dict[str, int]:
     model = split.facts.model
     params = split.params_by_pipeline_rank[pipeline_rank]
     trained = split.held_bytes(trainable(params))
-    overhead = 0
-    if split.facts.machines.device == "cpu" and split.layout.shards_parameters:
-        overhead = min(OVERHEAD_BYTES, model.param_bytes // 4 - model.trainable_bytes // 8)  # frozen models need more
     memory = {
         "parameters": split.held_bytes(params),
         "gathered": 0,
         "gradients": split.held_bytes(dense(trainable(params))),
         "optimizer": split.facts.optimizer.state_bytes * trained // model.trainable_bytes,
         "activations": _activation_bytes(split, pipeline_rank),
-        "temporaries": overhead,
+        "temporaries": overhead_bytes(split.facts, split.layout),
         "buffers": model.buffer_bytes,
     }
     for axis in axes_of(split):
@@ -134,10 +141,10 @@ def pass_seconds(split: ModelSplit, unsplit_s: float) -> dict[str, float]:
         share = tensor.compute_share(facts.profile, split.layout.tensor) if tensor else 1.0
         return {"computing": share * unsplit_s}
 
-    simulation = split.planner.simulate(split.chosen)
-    factor = 1 / min(facts.machines.speeds(split.layout.world))
-    if facts.machines.between_hosts and facts.machines.device == "cpu":
-        factor *= PIPELINE_SLOWDOWN
+    machines = facts.machines
+    simulation = split.planner.simulate(split.chosen, split.speeds)
+    sends_on_busy_core = machines.between_hosts and machines.device == "cpu" and not machines.has_spare_cores
+    factor = PIPELINE_SLOWDOWN if sends_on_busy_core else 1.0
     busy_s = max(simulation.busy_s)
     return {"computing": factor * busy_s, "waiting for stages": factor * (simulation.step_s - busy_s)}
 

@@ -7,16 +7,24 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import TypeVar
 
 import msgspec
 
 from weft.codecs.spec import NONE
 from weft.config import PipelineChoice
 from weft.engine.facts import Facts, ParamFact
-from weft.patterns.model_parallel.layout import DATA, SHARDED, MeshLayout
+from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, MeshLayout
 from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
-from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline, PipelineOptions, PipelinePlanner
+from weft.patterns.model_parallel.planning.schedule_choice import (
+    ChosenPipeline,
+    PipelineOptions,
+    PipelinePlanner,
+    least_by_pipeline_rank,
+)
 from weft.utils.arithmetic import ceil_div
+
+T = TypeVar("T")
 
 DEFAULT_PIPELINE_OPTIONS = PipelineOptions()
 #: The most bytes of blocks whose all-gathers are in flight together, and likewise for their reduce-scatters.
@@ -47,7 +55,7 @@ class ModelSplit:
 
     @cached_property
     def planner(self) -> PipelinePlanner:
-        return PipelinePlanner(self.facts, self.pipelined, self.layout.pipeline)
+        return PipelinePlanner(self.facts, self.pipelined, self.layout, self.codec)
 
     @cached_property
     def chosen(self) -> ChosenPipeline | None:
@@ -58,6 +66,16 @@ class ModelSplit:
         if self.layout.pipeline == 1:
             return None
         return self.planner.expand(self.choice or self.planner.best())
+
+    @cached_property
+    def why_uneven(self) -> list[str]:
+        """The plan's notes on the speeds and memory limits that have moved the stage boundaries."""
+        return list(self.planner.why_uneven(self.chosen)) if self.chosen else []
+
+    @cached_property
+    def speeds(self) -> tuple[float, ...]:
+        """The speed of each pipeline rank, which is that of its slowest worker."""
+        return least_by_pipeline_rank(self.facts.machines.speeds(self.layout.world), self.layout)
 
     @cached_property
     def params_by_pipeline_rank(self) -> list[Sequence[ParamFact]]:
@@ -151,7 +169,15 @@ class ModelSplit:
     @property
     def held_trainable_bytes(self) -> int:
         """The most bytes of trainable parameters that a worker holds."""
-        return max(self.held_bytes(trainable(params)) for params in self.params_by_pipeline_rank)
+        return max(self.trainable_bytes_by_pipeline_rank)
+
+    @cached_property
+    def trainable_bytes_by_pipeline_rank(self) -> list[int]:
+        return [self.held_bytes(trainable(params)) for params in self.params_by_pipeline_rank]
+
+    def by_rank(self, values: Sequence[T]) -> list[T]:
+        """Give each worker the one of ``values`` that belongs to its pipeline rank."""
+        return [values[self.layout.place(rank)[PIPELINE]] for rank in range(self.layout.world)]
 
 
 def trainable(params: Sequence[ParamFact]) -> list[ParamFact]:

@@ -16,7 +16,12 @@ from weft.patterns.model_parallel.planning.axis_plan import AxisPlan, Traffic
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.model_split import trainable
 from weft.patterns.model_parallel.planning.schedule.channels import channel_order
-from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline, channel_name, min_step_s
+from weft.patterns.model_parallel.planning.schedule_choice import (
+    ACCUMULATION_COPIES,
+    ChosenPipeline,
+    channel_name,
+    min_step_s,
+)
 from weft.plan import LinkPlan
 from weft.utils.name_lists import counted
 
@@ -45,14 +50,11 @@ class PipelinePlan(AxisPlan):
             )
 
     def memory(self, params: Sequence[ParamFact], transport: str) -> dict[str, int]:
-        """Estimate the bytes that are needed to accumulate gradients over the micro-batches.
-
-        The estimate is three times the largest parameter: one new gradient next to the running sum, plus two optimizer
-        temporaries, which cannot reuse that memory because it is fragmented.
-        """
+        """Estimate the bytes that are needed to accumulate gradients over the micro-batches."""
         if self.pipeline.microbatches <= 1:
             return {}
-        return {"temporaries": 3 * max((self.split.held_bytes([p]) for p in trainable(params)), default=0)}
+        largest = max((self.split.held_bytes([p]) for p in trainable(params)), default=0)
+        return {"temporaries": ACCUMULATION_COPIES * largest}
 
     def traffic(self, params: Sequence[ParamFact], bytes_for: BytesFor, transport: str) -> Traffic:
         """Return the traffic for the gradients of tied parameters. The schedule sends the activations."""
@@ -104,6 +106,7 @@ class PipelinePlan(AxisPlan):
             last = pipeline.items[items.stop - 1].name
             between = first if first == last else f"{first} to {last}"
             yield f"Stage {stage} runs on pipeline worker {self.chosen.program.placement[stage]}: {between}."
+        yield from self.split.why_uneven
         for why in dict.fromkeys(pipeline.invalid.values()):
             blocks = [name for name, reason in pipeline.invalid.items() if reason == why]
             yield f"No stage can end after {', '.join(blocks)}, because {why}."

@@ -37,7 +37,7 @@ def notes(split: ModelSplit) -> list[str]:
 
 
 def warnings(split: ModelSplit) -> list[str]:
-    if not split.layout.splits_model or split.held_share <= MAX_USEFUL_SHARE:
+    if not split.layout.splits_model or split.held_share <= MAX_USEFUL_SHARE or split.why_uneven:
         return []
     text = (
         f"Splitting saves almost no memory, because one worker still holds {split.held_share:.0%} of the parameters. "

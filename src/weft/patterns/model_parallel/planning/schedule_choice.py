@@ -8,20 +8,22 @@ from __future__ import annotations
 import functools
 import itertools
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from weft.codecs.selection import format_size
+from weft.codecs.spec import NONE
 from weft.config import Config, PipelineChoice
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.engine.facts import Facts
 from weft.errors import ConfigError
-from weft.patterns.model_parallel.layout import MeshLayout
+from weft.patterns.model_parallel.layout import PIPELINE, MeshLayout
 from weft.patterns.model_parallel.planning.facts import ItemFact, PipelineFacts, TensorFacts
 from weft.patterns.model_parallel.planning.schedule.channels import Channel
 from weft.patterns.model_parallel.planning.schedule.choose import (
+    Partitioner,
+    PeakMemory,
     RankedSchedule,
     best,
     describe_schedule,
@@ -47,6 +49,12 @@ MICROBATCHES_PER_WORKER = 4  # the default for large models, which keeps the bub
 #: A micro-batch reads all weights and adds to all gradients, which takes a CPU as long as this many more rows would.
 FIXED_ROWS = 32
 ACTION_S = 0.4e-3  # CPU time to enter a stage and to handle its messages, per forward or backward pass
+USABLE_SHARE = 0.95  # of a worker's memory. The rest is headroom for errors of the estimate.
+#: The temporaries of accumulating gradients, as a multiple of the largest parameter. One is a new gradient next to the
+#: running sum. Two are the optimizer's, which cannot reuse that memory because it is fragmented.
+ACCUMULATION_COPIES = 3
+#: The most that a CPU worker with sharded parameters holds besides its tensors. It is fitted to a 30M Llama.
+OVERHEAD_BYTES = 32 << 20
 
 SCHEDULE: dict[str, Any] = {
     "doc": f"Pipeline schedule: {AUTO} (the one predicted to be fastest), or one of {', '.join(names())}."
@@ -111,7 +119,25 @@ def min_step_s(facts: PipelineFacts) -> float:
     return sequential_s(costs, facts.microbatches) if facts.recurrent else 0.0
 
 
-def cost_of(item: ItemFact, state_bytes: float = 0.0, time_share: float = 1.0, activation_share: float = 1.0) -> Cost:
+def overhead_bytes(facts: Facts, layout: MeshLayout) -> int:
+    """Return what a worker holds besides its tensors."""
+    if facts.machines.device != "cpu" or not layout.shards_parameters:
+        return 0
+    model = facts.model
+    return min(OVERHEAD_BYTES, model.param_bytes // 4 - model.trainable_bytes // 8)  # frozen models need more
+
+
+def least_by_pipeline_rank(values: Sequence[float], layout: MeshLayout) -> tuple[float, ...]:
+    """Return the lowest of the workers' ``values`` at each pipeline rank."""
+    return tuple(min(values[rank] for rank in layout.ranks_at({PIPELINE: [k]})) for k in range(layout.pipeline))
+
+
+def rooms_by_pipeline_rank(facts: Facts, layout: MeshLayout) -> tuple[float, ...]:
+    """Return the bytes that each pipeline rank has for its tensors, with infinity where that is unknown."""
+    return least_by_pipeline_rank([room or math.inf for room in facts.machines.rooms(layout.world)], layout)
+
+
+def cost_of(item: ItemFact, time_share: float = 1.0, activation_share: float = 1.0) -> Cost:
     """Convert the measurements in ``item`` to a ``Cost``.
 
     Args:
@@ -125,7 +151,6 @@ def cost_of(item: ItemFact, state_bytes: float = 0.0, time_share: float = 1.0, a
         split_s=time_share * item.split_s,
         output_bytes=item.output_bytes,
         activation_bytes=activation_share * item.activation_bytes,
-        state_bytes=state_bytes,
     )
 
 
@@ -199,21 +224,24 @@ def num_microbatches(asked: PipelineOptions, default: int, share: int, least: in
 
 
 class PipelinePlanner:
-    """Ranks the schedules of a pipeline of ``workers`` workers, and simulates them.
+    """Ranks the schedules of a layout's pipeline, and simulates them.
 
     Its methods raise ConfigError if no schedule supports the model and options.
     """
 
-    def __init__(self, facts: Facts, asked: PipelineOptions, workers: int) -> None:
+    def __init__(self, facts: Facts, asked: PipelineOptions, layout: MeshLayout, codec: str = NONE) -> None:
         self.facts = facts
         self.asked = asked
-        self.workers = workers
-        self.inputs = ScheduleInputs(facts, asked)
+        self.workers = layout.pipeline
+        self._inputs_at = functools.partial(ScheduleInputs, facts, layout, codec)
+        self.inputs = self._inputs_at()
 
     def best(self) -> PipelineChoice:
         """Return the schedule and stages that are predicted to be fastest."""
-        ranked = _rank(self.inputs, self.asked, self.workers)
-        return _choice_of(_best(ranked), f"{_why(ranked)}; {self.facts.machines.describe_named_links()}")
+        ranked = _rank(self.inputs, self.asked)
+        chosen = best(ranked)
+        reason = why(ranked).removeprefix(f"{chosen.words}: ")
+        return _choice_of(chosen, f"{reason}; {self.facts.machines.describe_named_links()}")
 
     def contenders(self) -> list[PipelineChoice]:
         """Return the schedules that a trial run should time, or an empty list if no schedule fits in memory.
@@ -221,8 +249,8 @@ class PipelinePlanner:
         The predicted best comes first, followed by the fastest alternatives. The simplest competitive schedule is
         always included, because predictions tend to underrate simple schedules.
         """
-        ranked = _rank(self.inputs, self.asked, self.workers)
-        chosen = _best(ranked)
+        ranked = _rank(self.inputs, self.asked)
+        chosen = best(ranked)
         if not chosen.fits:
             return []
         near = [one for one in ranked if one.fits and one.step_s <= (1 + MAX_SLOWDOWN) * chosen.step_s]
@@ -251,11 +279,27 @@ class PipelinePlanner:
             why=choice.why,
         )
 
-    def simulate(self, chosen: ChosenPipeline) -> Simulation:
+    def simulate(self, chosen: ChosenPipeline, speeds: Sequence[float]) -> Simulation:
         inputs = self.inputs
         costs = inputs.costs_of(chosen.stages)
-        links = inputs.links(self.workers)
-        return simulate(chosen.program, costs, links, action_s=ACTION_S, cores=inputs.cores_of(self.workers))
+        return simulate(chosen.program, costs, inputs.links, action_s=ACTION_S, cores=inputs.cores, speeds=speeds)
+
+    def why_uneven(self, chosen: ChosenPipeline) -> Iterator[str]:
+        """Yield a note for each property of the workers that has moved the stage boundaries."""
+        inputs = self.inputs
+        speeds = inputs.speeds
+
+        def fastest_at(speeds: Sequence[float]) -> tuple[range, ...]:
+            unlimited = [math.inf] * self.workers
+            return Partitioner(inputs.costs, inputs.pipeline.shares, speeds, unlimited).of(chosen.program)
+
+        if len(set(speeds)) > 1 and chosen.stages != fastest_at(()):
+            relative = ", ".join(f"{speed / max(speeds):.0%}" for speed in speeds)
+            yield f"The stages are uneven, because the pipeline workers have different speeds ({relative})."
+        fastest = fastest_at(speeds)
+        memory = PeakMemory.of(chosen.program, inputs.costs_of(fastest), inputs.memory_bytes)
+        if memory.load > 1 and chosen.stages != fastest:
+            yield f"The stages are uneven, because stages of equal duration would need {memory}."
 
     def depends_on_link(self, may_be_slow: bool) -> bool:
         """Return whether the choice of schedule depends on the link speed, so that the links are worth measuring.
@@ -266,39 +310,22 @@ class PipelinePlanner:
         Args:
             may_be_slow: Whether the links may be slower than those within a host.
         """
-        assumed = _best(self._rank_at(self.inputs.speed))
+        assumed = best(self._rank_at(self.inputs.speed))
         same = (assumed.schedule, assumed.stages_per_rank)
         for speed in ANYWHERE if may_be_slow else IN_HOST:
             ranked = self._rank_at(speed)
             as_assumed = next(one for one in ranked if (one.schedule, one.stages_per_rank) == same)
-            if as_assumed.step_s > (1 + MIN_GAIN) * _best(ranked).step_s:
+            if as_assumed.step_s > (1 + MIN_GAIN) * best(ranked).step_s:
                 return True
         return False
 
     def _rank_at(self, speed: LinkSpeed) -> list[RankedSchedule]:
-        return _rank(ScheduleInputs(self.facts, self.asked, speed), self.asked, self.workers)
+        return _rank(self._inputs_at(speed), self.asked)
 
 
 def _choice_of(ranked: RankedSchedule, why: str) -> PipelineChoice:
     items = [len(stage) for stage in ranked.partition]
     return PipelineChoice(schedule=ranked.schedule.name, stages_per_worker=ranked.stages_per_rank, items=items, why=why)
-
-
-def _best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
-    """Return the best schedule that fits in memory. If no schedule fits, return the one that needs the least memory.
-
-    Memory use is only an estimate, so exceeding the limit is not an error here.
-    """
-    return best(ranked) if any(one.fits for one in ranked) else min(ranked, key=lambda one: max(one.memory_bytes))
-
-
-def _why(ranked: Sequence[RankedSchedule]) -> str:
-    one = _best(ranked)
-    if one.fits:
-        return why(ranked).removeprefix(f"{one.words}: ")
-    return (
-        f"closest to the limit of {format_size(one.allowed_bytes)} per worker, at {format_size(max(one.memory_bytes))}"
-    )
 
 
 def pairs_of(workers: int) -> list[tuple[int, int]]:
@@ -317,63 +344,43 @@ class ScheduleInputs:
     uses it, each block's cost is scaled by the factor that was measured for the entire step.
 
     Args:
+        codec: The codec for the gradients that replicas exchange.
         speed: A link speed to use for every link instead of the measured ones.
     """
 
-    def __init__(self, facts: Facts, asked: PipelineOptions, speed: LinkSpeed | None = None) -> None:
+    def __init__(self, facts: Facts, layout: MeshLayout, codec: str = NONE, speed: LinkSpeed | None = None) -> None:
         machines = facts.machines
         self.pipeline = PipelineFacts.of(facts)
         self.measured = {} if speed else machines.named_links
         self.speed = speed or machines.assumed_link
-        self.cores = machines.cores
-        self.per_host = machines.per_host
-        self.memory_bytes = min(machines.rooms(len(machines.workers))) or math.inf
-
-        #: The fractions of the measured time and activations that remain on one tensor-parallel worker.
-        self.time_share = 1.0
-        self.activation_share = 1.0
-        sharded: Collection[str] = ()
-        if tensor := TensorFacts.find(facts):
-            profile = facts.profile
-            sharded = set(tensor.parameters)
-            self.time_share = tensor.compute_share(profile, asked.tensor)
-            if profile.activation_bytes:
-                self.activation_share = tensor.worker_activation_bytes(profile, asked.tensor) / profile.activation_bytes
-
-        copies = 2 + facts.optimizer.state_bytes / max(1, facts.model.trainable_bytes)  # with the gradient
-        self.state = [0.0] * len(self.pipeline.items)
-        for p in facts.model.params:
-            held = p.nbytes / (asked.tensor if p.name in sharded else 1)
-            for k in self.pipeline.uses[p.name]:
-                self.state[k] += held * (copies if p.trainable else 1)
+        self.workers = layout.pipeline
+        #: The cores of the pipeline's workers, each of which gets an equal share of its host's.
+        self.cores = machines.cores * self.workers / (machines.per_host or self.workers)
+        self.speeds = least_by_pipeline_rank(machines.speeds(layout.world), layout)
+        self.memory_bytes = tuple(USABLE_SHARE * room for room in rooms_by_pipeline_rank(facts, layout))
+        self.costs = _item_costs(facts, layout, codec)
         self._key = (
-            tuple(map(str, self.pipeline.items)),
+            tuple(self.costs),
             self.pipeline.microbatches,
             tuple(map(tuple, self.pipeline.shares)),
             self.pipeline.unsplit,
             tuple(self.pipeline.optional),
-            tuple(self.state),
-            (self.time_share, self.activation_share),
             self.speed,
             tuple(sorted(self.measured.items())),
-            (self.cores, self.per_host, self.memory_bytes),
+            (self.cores, self.speeds, self.memory_bytes),
         )
 
-    @property
-    def costs(self) -> list[Cost]:
-        states = zip(self.pipeline.items, self.state, strict=True)
-        return [cost_of(item, state, self.time_share, self.activation_share) for item, state in states]
-
-    def undivided(self, workers: int) -> list[range]:
+    def undivided(self) -> list[range]:
         """Group the items so that no group ends in a branch that depends on the batch, such as a vision tower.
 
         A stage that ends there would often be idle. A branch that exceeds a worker's share of the memory is divided.
         """
         optional = set(self.pipeline.optional)
-        ends = [k + 1 for k in range(len(self.state)) if k not in optional]
+        state = [cost.state_bytes for cost in self.costs]
+        ends = [k + 1 for k in range(len(state)) if k not in optional]
         groups = []
         for group in itertools.starmap(range, itertools.pairwise([0, *ends])):
-            fits = sum(self.state[k] for k in group[:-1]) <= sum(self.state) / workers
+            fits = sum(state[k] for k in group[:-1]) <= sum(state) / self.workers
             groups += [group] if fits else [range(k, k + 1) for k in group]
         return groups
 
@@ -381,20 +388,14 @@ class ScheduleInputs:
         """Return the cost of each stage in ``stages``, indexed as ``[chunk][stage]``."""
         return [by_stage(costs, stages) for costs in by_chunk(self.costs, self.pipeline.shares)]
 
-    def links(self, workers: int) -> LinkSpeed | Mapping[Channel, LinkSpeed]:
-        """Return the link speeds for a pipeline of ``workers``. Unmeasured pairs get the slowest measured speed."""
+    @property
+    def links(self) -> LinkSpeed | Mapping[Channel, LinkSpeed]:
+        """The speeds of the links. Unmeasured pairs get the slowest measured speed."""
         if not self.measured:
             return self.speed
         slowest = max(self.measured.values(), key=lambda speed: (speed.latency_s, -speed.bytes_per_s))
-        ways = [(a, b, self.measured.get(pair_name(a, b), slowest)) for a, b in pairs_of(workers)]
+        ways = [(a, b, self.measured.get(pair_name(a, b), slowest)) for a, b in pairs_of(self.workers)]
         return {way: speed for a, b, speed in ways for way in ((a, b), (b, a))}
-
-    def cores_of(self, workers: int) -> float:
-        """Return the number of CPU cores available to a pipeline of ``workers`` workers.
-
-        Each worker is assumed to get an equal share of its host's cores.
-        """
-        return self.cores * workers / (self.per_host or workers)
 
     def __hash__(self) -> int:
         return hash(self._key)
@@ -403,8 +404,56 @@ class ScheduleInputs:
         return isinstance(other, ScheduleInputs) and self._key == other._key
 
 
+def _item_costs(facts: Facts, layout: MeshLayout, codec: str) -> list[Cost]:
+    """Return the cost of each item on one worker. It covers all memory that the plan of the run counts."""
+    pipeline = PipelineFacts.of(facts)
+    profile = facts.profile
+    optimizer = facts.optimizer
+    is_cpu = facts.machines.device == "cpu"
+
+    # The fractions of the measured time and activations that remain on one tensor-parallel worker
+    time_share = activation_share = 1.0
+    sharded: Collection[str] = ()
+    if tensor := TensorFacts.find(facts):
+        sharded = set(tensor.parameters)
+        time_share = tensor.compute_share(profile, layout.tensor)
+        if profile.activation_bytes:
+            activation_share = tensor.worker_activation_bytes(profile, layout.tensor) / profile.activation_bytes
+
+    # Copies of each trainable parameter
+    state_copies = 2 + optimizer.state_bytes / max(1, facts.model.trainable_bytes)  # with the gradient
+    step_copies = optimizer.temporaries.copies if optimizer.state_bytes else 0.0
+    exchange_copies = 0
+    if layout.data > 1:  # NCCL sums in place. A codec needs a flat buffer and its error feedback.
+        exchange_copies = 2 if codec != NONE else int(is_cpu)
+
+    # What a worker needs whichever items it holds
+    fixed_bytes = facts.model.buffer_bytes + profile.recomputed_bytes / pipeline.microbatches
+    fixed_bytes += overhead_bytes(facts, layout)
+    if is_cpu and (training := facts.data.indexes.get("training")):
+        fixed_bytes += min(training.buffer_bytes, sum(file.size for file in training.files))
+
+    state = [0.0] * len(pipeline.items)
+    trained: list[list[float]] = [[] for _ in pipeline.items]
+    for p in facts.model.params:
+        held = p.nbytes / (layout.tensor if p.name in sharded else 1)
+        for k in pipeline.uses[p.name]:
+            state[k] += held * (state_copies if p.trainable else 1)
+            trained[k].append(held if p.trainable else 0.0)
+    return [
+        replace(
+            cost_of(item, time_share, activation_share),
+            state_bytes=state_bytes,
+            exchange_bytes=exchange_copies * sum(sizes),
+            step_bytes=step_copies * sum(sizes),
+            scratch_bytes=fixed_bytes + ACCUMULATION_COPIES * max(sizes, default=0.0) * (pipeline.microbatches > 1),
+        )
+        for item, state_bytes, sizes in zip(pipeline.items, state, trained, strict=True)
+    ]
+
+
 @functools.lru_cache(maxsize=16)
-def _rank(inputs: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[RankedSchedule]:
+def _rank(inputs: ScheduleInputs, asked: PipelineOptions) -> list[RankedSchedule]:
     among: tuple[str, ...] = () if asked.schedule == AUTO else (asked.schedule,)
     if inputs.pipeline.unsplit:
         usable = tuple(name for name in names() if not find(name).splits_backward)
@@ -416,19 +465,20 @@ def _rank(inputs: ScheduleInputs, asked: PipelineOptions, workers: int) -> list[
         among = among or usable
     rank = functools.partial(
         rank_schedules,
-        ranks=workers,
+        ranks=inputs.workers,
         microbatches=inputs.pipeline.microbatches,
-        link=inputs.links(workers),
+        link=inputs.links,
         schedules=among,
         stages_per_rank=(asked.per_worker,) if asked.per_worker else (1, 2),
+        speeds=inputs.speeds,
         memory_bytes=inputs.memory_bytes,
         action_s=ACTION_S,
-        cores=inputs.cores_of(workers),
+        cores=inputs.cores,
         shares=inputs.pipeline.shares,
     )
     costs = inputs.costs
     if inputs.pipeline.optional and not inputs.pipeline.chunks:
-        groups = inputs.undivided(workers)
+        groups = inputs.undivided()
         with suppress(ConfigError):  # too few groups
             ranked = rank([total(costs[k] for k in group) for group in groups])
             if ranked[0].fits:

@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from weft.codecs.selection import format_size, format_time
 from weft.cost import LinkSpeed
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.planning.schedule.channels import Channel, in_flight
-from weft.patterns.model_parallel.planning.schedule.costs import Cost, by_chunk, by_stage
+from weft.patterns.model_parallel.planning.schedule.costs import Cost, by_chunk, by_stage, total
 from weft.patterns.model_parallel.planning.schedule.partition import Partition, partition
 from weft.patterns.model_parallel.planning.schedule.schedules import SCHEDULES, Program, Schedule, find, program
 from weft.patterns.model_parallel.planning.schedule.simulate import (
@@ -28,17 +29,43 @@ from weft.utils.name_lists import counted
 TIE = 0.05
 
 
+@dataclass(frozen=True)
+class PeakMemory:
+    """The bytes that each rank needs at its peak, and its limit."""
+
+    needed: Sequence[float]
+    allowed: Sequence[float]
+
+    @classmethod
+    def of(cls, lists: Program, costs: Costs, allowed: Sequence[float]) -> PeakMemory:
+        needed = []
+        for rank, activations in enumerate(peak_activations(lists, costs)):
+            own = total(cost for cost, at in zip(costs[0], lists.placement, strict=True) if at == rank)
+            needed.append(own.state_bytes + own.exchange_bytes + max(activations, own.step_bytes) + own.scratch_bytes)
+        return cls(needed, allowed)
+
+    @property
+    def load(self) -> float:
+        """The highest ratio of a rank's memory to its limit."""
+        return max(needed / allowed for needed, allowed in zip(self.needed, self.allowed, strict=True))
+
+    def __str__(self) -> str:
+        """Describe the rank with the highest load."""
+        rank = max(range(len(self.needed)), key=lambda rank: self.needed[rank] / self.allowed[rank])
+        where = f"on pipeline worker {rank}" if len(set(self.allowed)) > 1 else "per worker"
+        return f"{format_size(self.needed[rank])} of memory (limit {format_size(self.allowed[rank])} {where})"
+
+
 @dataclass(frozen=True, kw_only=True)
 class RankedSchedule:
     schedule: Schedule
     partition: Partition
     predicted: Simulation
-    memory_bytes: tuple[float, ...]  # per rank: state plus peak activations
-    allowed_bytes: float
+    memory: PeakMemory
 
     @property
     def fits(self) -> bool:
-        return max(self.memory_bytes) <= self.allowed_bytes
+        return self.memory.load <= 1
 
     @property
     def step_s(self) -> float:
@@ -73,19 +100,20 @@ def rank_schedules(
     *,
     schedules: Sequence[str] = (),
     stages_per_rank: Sequence[int] = (1, 2, 3, 4),
-    memory_bytes: float = math.inf,
+    speeds: Sequence[float] = (),
+    memory_bytes: Sequence[float] = (),
     action_s: float = 0.0,
     cores: float = math.inf,
     shares: Sequence[Sequence[float]] = (),
 ) -> list[RankedSchedule]:
     """Partition the model for each schedule, simulate a step, and return the results from fastest to slowest.
 
-    Schedules that exceed the memory limit come last. See ``simulate`` for the arguments that are not listed here.
+    Schedules that exceed a memory limit come last. See ``simulate`` for the arguments that are not listed here.
 
     Args:
         schedules: The schedules to consider. If empty, all are considered.
         stages_per_rank: The stage counts to try, where the schedule and the number of blocks allow them.
-        memory_bytes: The memory limit per rank.
+        memory_bytes: The memory limit of each rank. There is none by default.
         shares: For each block, the fraction of its work that falls in each time chunk.
 
     Raises:
@@ -103,38 +131,27 @@ def rank_schedules(
     if not possible:
         schedule, v = min(wanted, key=lambda at: at[1])
         partition(blocks, program(schedule, ranks, 1, v).placement)  # raises an error that explains the remedy
-    cuts = _Cuts(blocks, memory_bytes, shares)
+    allowed = memory_bytes or [math.inf] * ranks
+    cuts = Partitioner(blocks, shares, speeds, allowed)
     ranked = []
     for schedule, v in possible:
         lists = program(schedule, ranks, microbatches, v, chunks)
         cut = cuts.of(lists)
         costs = cuts.costs(cut)
-        predicted = simulate(lists, costs, link, action_s=action_s, cores=cores)
-        ranked.append(
-            RankedSchedule(
-                schedule=schedule,
-                partition=cut,
-                predicted=predicted,
-                memory_bytes=_memory(lists, costs),
-                allowed_bytes=memory_bytes,
-            )
-        )
+        predicted = simulate(lists, costs, link, action_s=action_s, cores=cores, speeds=speeds)
+        memory = PeakMemory.of(lists, costs, allowed)
+        ranked.append(RankedSchedule(schedule=schedule, partition=cut, predicted=predicted, memory=memory))
     return sorted(ranked, key=lambda one: (not one.fits, one.step_s, one.simplicity))
 
 
 def best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
     """Return the fastest schedule that fits in memory, or a simpler one that is at most 5% slower.
 
-    Raise ConfigError if no schedule fits.
+    If no schedule fits, return the one with the lowest load. Memory use is only an estimate, so that is not an error.
     """
     feasible = [one for one in ranked if one.fits]
     if not feasible:
-        least = min(ranked, key=lambda one: max(one.memory_bytes))
-        raise ConfigError(
-            f"No schedule fits in {format_size(least.allowed_bytes)} per rank. The closest is {least.words}, which "
-            f"needs {format_size(max(least.memory_bytes))} when its stages are balanced for speed. Use more ranks, or "
-            "smaller micro-batches."
-        )
+        return min(ranked, key=lambda one: one.memory.load)
     fastest = min(one.step_s for one in feasible)
     return min((one for one in feasible if one.step_s <= fastest * (1 + TIE)), key=lambda one: one.simplicity)
 
@@ -142,6 +159,8 @@ def best(ranked: Sequence[RankedSchedule]) -> RankedSchedule:
 def why(ranked: Sequence[RankedSchedule]) -> str:
     """Explain in one line why ``best`` picks its schedule, including the step times of the main alternatives."""
     choice = best(ranked)
+    if not choice.fits:
+        return f"{choice.words}: closest to the limit, at {choice.memory}"
     parts = [f"{choice.words}: step {_seconds_and_bubble(choice)}"]
     rest = [one for one in ranked if one is not choice]
     feasible = [one for one in rest if one.fits]
@@ -154,17 +173,21 @@ def why(ranked: Sequence[RankedSchedule]) -> str:
     faster = [one for one in rest if not one.fits and one.step_s < choice.step_s]
     if faster:
         one = min(faster, key=lambda one: one.step_s)
-        parts.append(
-            f"{one.words} would take {format_time(one.step_s)} but needs {format_size(max(one.memory_bytes))} of "
-            f"memory (limit {format_size(one.allowed_bytes)})"
-        )
+        parts.append(f"{one.words} would take {format_time(one.step_s)} but needs {one.memory}")
     return "; ".join(parts)
 
 
-class _Cuts:
+class Partitioner:
     """Partitions a model's blocks into stages, and caches the results so that similar schedules can reuse them."""
 
-    def __init__(self, blocks: Sequence[Cost], memory_bytes: float, shares: Sequence[Sequence[float]]) -> None:
+    def __init__(
+        self,
+        blocks: Sequence[Cost],
+        shares: Sequence[Sequence[float]],
+        speeds: Sequence[float],
+        memory_bytes: Sequence[float],
+    ) -> None:
+        self.speeds = speeds
         self.memory_bytes = memory_bytes
         self.chunks = by_chunk(blocks, shares)
         #: Each block's cost for one time chunk of a microbatch; partitioning assumes that all chunks cost the same.
@@ -172,7 +195,7 @@ class _Cuts:
         self._known: dict[tuple[tuple[int, ...], tuple[int, ...]], Partition] = {}
 
     def of(self, lists: Program) -> Partition:
-        """Return the fastest partition that fits in memory. If no partition fits, ignore the memory limit."""
+        """Return the fastest partition that fits in memory. If none fits, return the one with the lowest load."""
         held = in_flight(lists)
         key = (lists.placement, held)
         if key not in self._known:
@@ -184,26 +207,16 @@ class _Cuts:
         return [by_stage(blocks, cut) for blocks in self.chunks]
 
     def _find(self, lists: Program, held: tuple[int, ...]) -> Partition:
-        fastest = partition(self.pieces, lists.placement, microbatches=lists.pieces, in_flight=held)
-        if max(_memory(lists, self.costs(fastest))) <= self.memory_bytes:
-            return fastest
-        try:
-            return partition(
-                self.pieces,
-                lists.placement,
-                microbatches=lists.pieces,
-                in_flight=held,
-                memory_bytes=self.memory_bytes,
-            )
-        except ConfigError:
-            return fastest
+        search = partial(
+            partition, self.pieces, lists.placement, microbatches=lists.pieces, speeds=self.speeds, in_flight=held
+        )
 
+        # The search adds up the peaks of a rank's stages, although they may not coincide.
+        def load(cut: Partition) -> float:
+            return PeakMemory.of(lists, self.costs(cut), self.memory_bytes).load
 
-def _memory(lists: Program, costs: Costs) -> tuple[float, ...]:
-    memory = list(peak_activations(lists, costs))
-    for stage, cost in enumerate(costs[0]):
-        memory[lists.placement[stage]] += cost.state_bytes
-    return tuple(memory)
+        fastest = search()
+        return fastest if load(fastest) <= 1 else min(fastest, search(memory_bytes=self.memory_bytes), key=load)
 
 
 def _seconds_and_bubble(one: RankedSchedule) -> str:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from functools import reduce
 
 from weft.errors import ConfigError
+
+PER_MICROBATCH = ("forward_s", "input_gradient_s", "weight_gradient_s", "split_s", "output_bytes", "activation_bytes")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -25,28 +27,27 @@ class Cost:
     output_bytes: float = 0.0  # sent to the next block; its gradient has the same size
     activation_bytes: float = 0.0  # held from F until B or W
     state_bytes: float = 0.0  # parameters, gradients and optimizer state; independent of the micro-batch
+    exchange_bytes: float = 0.0  # the copies of the gradients that replicas exchange
+    step_bytes: float = 0.0  # the optimizer's temporaries, which exist only while no activations do
+    scratch_bytes: float = 0.0  # memory that the blocks of a rank share, so that only the largest counts
 
     def __post_init__(self) -> None:
-        for field in fields(self):
-            value = getattr(self, field.name)
+        for name, value in vars(self).items():
             if not (value >= 0 and math.isfinite(value)):
-                raise ConfigError(f"{field.name}={value} is invalid. Use a finite cost of 0 or more.")
+                raise ConfigError(f"{name}={value} is invalid. Use a finite cost of 0 or more.")
 
     @property
     def seconds(self) -> float:
         return self.forward_s + self.input_gradient_s + self.weight_gradient_s
 
     def part(self, share: float) -> Cost:
-        """Return the cost of processing only the fraction ``share`` of the micro-batch.
-
-        ``state_bytes`` is not scaled.
-        """
-        parts = {field.name: share * getattr(self, field.name) for field in fields(self)}
-        return Cost(**{**parts, "state_bytes": self.state_bytes})
+        """Return the cost of processing only the fraction ``share`` of the micro-batch."""
+        return replace(self, **{name: share * getattr(self, name) for name in PER_MICROBATCH})
 
     def __add__(self, then: Cost) -> Cost:
-        sums = {field.name: getattr(self, field.name) + getattr(then, field.name) for field in fields(self)}
-        return Cost(**{**sums, "output_bytes": then.output_bytes})
+        sums = {name: value + getattr(then, name) for name, value in vars(self).items()}
+        scratch_bytes = max(self.scratch_bytes, then.scratch_bytes)
+        return Cost(**{**sums, "output_bytes": then.output_bytes, "scratch_bytes": scratch_bytes})
 
 
 def total(costs: Iterable[Cost]) -> Cost:

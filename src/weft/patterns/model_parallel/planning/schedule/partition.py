@@ -4,23 +4,23 @@ For M micro-batches on P ranks, the objective is the step time
 
     M * pace + (P - 1) * slowest stage        (steady state + bubble)
 
-The pace is the time per micro-batch. With one stage per rank or a V placement, it is the total time of the slowest
-rank. With a looped placement, all ranks run their k-th stages together, so it is the sum over k of the slowest k-th
-stage. Ties go to the fewest bytes sent between ranks, and then to the lowest peak memory (for a V, to the lowest time
-of the slowest stage).
+A stage's time is that of its blocks, divided by the speed of its rank. The pace is the time per micro-batch. With one
+stage per rank or a V placement, it is the total time of the slowest rank. With a looped placement, all ranks run their
+k-th stages together, so it is the sum over k of the slowest k-th stage. Ties go to the fewest bytes sent between ranks,
+and then to the fewest bytes of state and activations (for a V, to the lowest time of the slowest stage).
 
 The search uses dynamic programming and is exact for one stage per rank. With several stages per rank, it finds the best
-pace under each of a few bounds on the slowest stage (``SLOWEST``) and keeps the best result. If that exceeds the memory
-limit, a local search moves the stage boundaries.
+pace under each of a few bounds on the slowest stage (``SLOWEST``) and keeps the best result. If that exceeds a memory
+limit, a local search moves the stage boundaries. A rank's *load* is its memory divided by its limit.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterator, Sequence
+from functools import cache
 from itertools import accumulate, combinations, pairwise
 
-from weft.codecs.selection import format_size
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.planning.schedule.costs import Cost
 from weft.patterns.model_parallel.planning.schedule.schedules import place
@@ -39,19 +39,23 @@ def partition(
     placement: Sequence[int],
     *,
     microbatches: int = 0,
-    memory_bytes: float = math.inf,
+    speeds: Sequence[float] = (),
+    memory_bytes: Sequence[float] = (),
     in_flight: Sequence[int] = (),
 ) -> Partition:
-    """Split ``blocks`` into stages that minimize the step time.
+    """Split ``blocks`` into stages that minimize the step time within the memory limits.
+
+    If no partition is found that fits, return the one whose highest load is lowest.
 
     Args:
         placement: The rank of each stage (looped or a V).
         microbatches: The number of micro-batches per step. 0 means four per rank.
-        memory_bytes: The limit per rank for state and activations.
+        speeds: The speed of each rank. They are equal by default.
+        memory_bytes: The memory limit of each rank. There is none by default.
         in_flight: The number of micro-batches whose activations each stage holds at once. Defaults to 1.
 
     Raises:
-        ConfigError: If there are fewer blocks than stages, or no partition was found that fits in memory.
+        ConfigError: If there are fewer blocks than stages.
     """
     ranks = tuple(placement)
     held = tuple(in_flight) or (1,) * len(ranks)
@@ -71,22 +75,21 @@ def partition(
     if not any(block.seconds for block in blocks):
         raise ConfigError("Every block costs 0 seconds. Measure the blocks, or give each a cost of 1.")
 
-    table = _PrefixCosts(blocks, ranks, num_ranks, held, memory_bytes, looped, microbatches or 4 * num_ranks)
-    moved = False
+    table = _PrefixCosts(
+        blocks,
+        ranks,
+        speeds=speeds or [1.0] * num_ranks,
+        held=held,
+        allowed=memory_bytes or [math.inf] * num_ranks,
+        looped=looped,
+        microbatches=microbatches or 4 * num_ranks,
+    )
     if per_rank == 1:
         cuts = _within_memory(table)
     else:
         cuts = _looped(table) if looped else _v(table)
-        if max(table.memory_by_rank(cuts)) > memory_bytes:
+        if max(table.loads(cuts)) > 1:
             cuts = _move_cuts(table, cuts)
-            moved = True
-    memory = table.memory_by_rank(cuts)
-    if max(memory) > memory_bytes:
-        raise ConfigError(
-            f"The model does not fit in {format_size(memory_bytes)} per rank. With the best "
-            f"partition{' found' if moved else ''}, one rank still needs {format_size(max(memory))}. Use more than "
-            f"{counted(num_ranks, 'rank')}, or smaller micro-batches."
-        )
     return tuple(range(begin, end) for begin, end in pairwise(cuts))
 
 
@@ -107,7 +110,9 @@ def _too_few(blocks: int, ranks: int, per_rank: int) -> str:
 
 Cuts = tuple[int, ...]  # the first block of each stage, followed by the number of blocks
 Price = tuple[float, float]  # (term that is summed over stages, term that is maximized over stages)
-Sides = tuple[tuple[int, int], tuple[int, int]]  # the (begin, end) blocks of a rank's two stages in a V
+Stage = tuple[int, int, int]  # a stage's index, its first block and the block after its last
+Round = Sequence[Sequence[float]]  # by begin and end: the lowest time of the slowest stage in a round of these blocks
+Sides = tuple[Stage, Stage]  # a rank's two stages in a V. Both have the index of the first, which is the rank.
 
 
 class _PrefixCosts:
@@ -117,14 +122,15 @@ class _PrefixCosts:
         self,
         blocks: Sequence[Cost],
         ranks: Sequence[int],
-        num_ranks: int,
+        speeds: Sequence[float],
         held: Sequence[int],
-        allowed: float,
+        allowed: Sequence[float],
         looped: bool,
         microbatches: int,
     ) -> None:
         self.num_blocks = len(blocks)
-        self.num_ranks = num_ranks
+        self.num_ranks = len(speeds)
+        self.speeds = [speeds[rank] / max(speeds) for rank in ranks]  # by stage
         self.microbatches = microbatches
         self.ranks = ranks
         self.held = held
@@ -133,16 +139,33 @@ class _PrefixCosts:
         self._seconds = [0.0, *accumulate(block.seconds for block in blocks)]
         self._activations = [0.0, *accumulate(block.activation_bytes for block in blocks)]
         self._state = [0.0, *accumulate(block.state_bytes for block in blocks)]
+        self._exchange = [0.0, *accumulate(block.exchange_bytes for block in blocks)]
+        self._step = [0.0, *accumulate(block.step_bytes for block in blocks)]
+        self._scratch = [block.scratch_bytes for block in blocks]
         self.outputs = [block.output_bytes for block in blocks]
 
     # Costs of one stage
 
-    def seconds(self, begin: int, end: int) -> float:
-        return self._seconds[end] - self._seconds[begin]
+    def seconds(self, stage: int, begin: int, end: int) -> float:
+        return (self._seconds[end] - self._seconds[begin]) / self.speeds[stage]
 
     def memory(self, stage: int, begin: int, end: int) -> float:
+        """Return the bytes of the stage's state and activations."""
         activations = self._activations[end] - self._activations[begin]
         return self._state[end] - self._state[begin] + self.held[stage] * activations
+
+    def load(self, *stages: Stage) -> float:
+        """Return the load of a rank that runs ``stages``."""
+        allowed = self.allowed[self.ranks[stages[0][0]]]
+        if allowed == math.inf:
+            return 0.0
+        lasting = activations = step = scratch = 0.0
+        for stage, begin, end in stages:
+            lasting += self._state[end] - self._state[begin] + self._exchange[end] - self._exchange[begin]
+            activations += self.held[stage] * (self._activations[end] - self._activations[begin])
+            step += self._step[end] - self._step[begin]
+            scratch = max(scratch, *self._scratch[begin:end])
+        return (lasting + max(activations, step) + scratch) / allowed
 
     def cut_bytes(self, stage: int, begin: int) -> float:
         """Return the bytes exchanged between ``stage``, which starts at block ``begin``, and the previous stage."""
@@ -152,26 +175,26 @@ class _PrefixCosts:
 
     # Costs of a partition
 
-    def seconds_by_rank(self, cuts: Cuts) -> list[float]:
-        result = [0.0] * self.num_ranks
-        for rank, stage in zip(self.ranks, pairwise(cuts)):
-            result[rank] += self.seconds(*stage)
+    def by_rank(self, cuts: Cuts) -> list[list[Stage]]:
+        result: list[list[Stage]] = [[] for _ in range(self.num_ranks)]
+        for stage, rank in enumerate(self.ranks):
+            result[rank].append((stage, cuts[stage], cuts[stage + 1]))
         return result
 
-    def memory_by_rank(self, cuts: Cuts) -> list[float]:
-        result = [0.0] * self.num_ranks
-        for stage, (begin, end) in enumerate(pairwise(cuts)):
-            result[self.ranks[stage]] += self.memory(stage, begin, end)
-        return result
+    def loads(self, cuts: Cuts) -> list[float]:
+        return [self.load(*stages) for stages in self.by_rank(cuts)]
+
+    def seconds_by_stage(self, cuts: Cuts) -> list[float]:
+        return [self.seconds(stage, begin, end) for stage, (begin, end) in enumerate(pairwise(cuts))]
 
     def pace(self, cuts: Cuts) -> float:
+        seconds = self.seconds_by_stage(cuts)
         if not self.looped:
-            return max(self.seconds_by_rank(cuts))
-        seconds = [self.seconds(*stage) for stage in pairwise(cuts)]
+            return max(seconds[rank] + seconds[-1 - rank] for rank in range(self.num_ranks))
         return sum(max(seconds[k : k + self.num_ranks]) for k in range(0, len(seconds), self.num_ranks))
 
     def slowest_stage(self, cuts: Cuts) -> float:
-        return max(self.seconds(*stage) for stage in pairwise(cuts))
+        return max(self.seconds_by_stage(cuts))
 
     def step(self, cuts: Cuts) -> float:
         return self.microbatches * self.pace(cuts) + (self.num_ranks - 1) * self.slowest_stage(cuts)
@@ -214,19 +237,18 @@ def _best_cuts(table: _PrefixCosts, price: Callable[[int, int, int], Price | Non
     return None if last is None else last[1]
 
 
-def _fewest_bytes(table: _PrefixCosts, slowest: Sequence[float], allowed: float) -> Cuts:
+def _fewest_bytes(table: _PrefixCosts, slowest: Sequence[float], max_load: float) -> Cuts:
     """Return the stage boundaries that minimize traffic. The caller must ensure that the limits can be met.
 
     Args:
         slowest: The time limit of each stage, in seconds.
-        allowed: The memory limit of each stage, in bytes.
+        max_load: The limit on the load of each stage.
     """
 
     def price(stage: int, begin: int, end: int) -> Price | None:
-        memory = table.memory(stage, begin, end)
-        if table.seconds(begin, end) > slowest[stage] * TOLERANCE or memory > allowed:
+        if table.seconds(stage, begin, end) > slowest[stage] * TOLERANCE or table.load((stage, begin, end)) > max_load:
             return None
-        return table.cut_bytes(stage, begin), memory
+        return table.cut_bytes(stage, begin), table.memory(stage, begin, end)
 
     cuts = _best_cuts(table, price)
     assert cuts is not None
@@ -236,30 +258,45 @@ def _fewest_bytes(table: _PrefixCosts, slowest: Sequence[float], allowed: float)
 def _within_memory(table: _PrefixCosts) -> Cuts:
     """Return the fastest stage boundaries that fit in memory, with one stage per rank.
 
-    If no partition fits, return the one with the lowest peak memory.
+    If no partition fits, minimize the highest load, then the total excess, and then the time.
     """
+    max_load = 1.0
 
-    def seconds(stage: int, begin: int, end: int) -> Price | None:
-        return (0.0, table.seconds(begin, end)) if table.memory(stage, begin, end) <= table.allowed else None
+    def price(stage: int, begin: int, end: int) -> Price | None:
+        load = table.load((stage, begin, end))
+        return (max(0.0, load - 1), table.seconds(stage, begin, end)) if load <= max_load else None
 
-    fastest = _best_cuts(table, seconds)
-    if fastest is not None:
-        return _fewest_bytes(table, [table.pace(fastest)] * len(table.ranks), table.allowed)
-    least = _best_cuts(table, lambda *stage: (0.0, table.memory(*stage)))
-    assert least is not None
-    return least
+    if fastest := _best_cuts(table, price):
+        return _fewest_bytes(table, [table.pace(fastest)] * len(table.ranks), max_load)
+    max_load = max(table.loads(_lightest(table)))
+    closest = _best_cuts(table, price)
+    assert closest is not None
+    return closest
+
+
+def _lightest(table: _PrefixCosts) -> Cuts:
+    """Return the stage boundaries that minimize the highest load of a single stage."""
+    cuts = _best_cuts(table, lambda *stage: (0.0, table.load(stage)))
+    assert cuts is not None
+    return cuts
 
 
 def _bounds(table: _PrefixCosts) -> list[float]:
     """Return the candidate time limits for the slowest stage, in seconds. The search runs once for each limit."""
-    evenest = _best_cuts(table, lambda stage, begin, end: (0.0, table.seconds(begin, end)))
+    evenest = _best_cuts(table, lambda *stage: (0.0, table.seconds(*stage)))
     assert evenest is not None
     return [table.slowest_stage(evenest) * times * TOLERANCE for times in SLOWEST]
 
 
 def _looped(table: _PrefixCosts) -> Cuts:
-    """Return the best stage boundaries for a looped placement, ignoring the memory limit."""
-    rounds = [_slowest_of_round(table, begin) for begin in range(table.num_blocks)]
+    """Return the best stage boundaries for a looped placement, ignoring the memory limits."""
+    known: dict[tuple[float, ...], Round] = {}  # by the speeds, whose order is reversed in the second round of a V
+    rounds = []
+    for first in range(0, len(table.ranks), table.num_ranks):
+        speeds = tuple(table.speeds[first : first + table.num_ranks])
+        if speeds not in known:
+            known[speeds] = [_slowest_of_round(table, first, begin) for begin in range(table.num_blocks)]
+        rounds.append(known[speeds])
     candidates = [_best_rounds(table, rounds, bound) for bound in _bounds(table)]
     slowest = min(
         candidates, key=lambda slowest: table.microbatches * sum(slowest) + (table.num_ranks - 1) * max(slowest)
@@ -267,22 +304,20 @@ def _looped(table: _PrefixCosts) -> Cuts:
     return _fewest_bytes(table, [seconds for seconds in slowest for _ in range(table.num_ranks)], math.inf)
 
 
-def _best_rounds(table: _PrefixCosts, rounds: Sequence[Sequence[float]], bound: float) -> tuple[float, ...]:
+def _best_rounds(table: _PrefixCosts, rounds: Sequence[Round], bound: float) -> tuple[float, ...]:
     """Find the best division of the blocks for a looped placement, and return the slowest stage time of each round.
 
     A round is a group of consecutive stages, one on each rank. The search minimizes the sum of the returned times.
 
     Args:
-        rounds: ``rounds[begin][end]`` is the lowest possible time of the slowest stage in a round that covers blocks
-            ``begin:end``.
         bound: The time limit for any stage.
     """
     impossible: tuple[float, tuple[float, ...]] = (math.inf, ())
     best = [(0.0, ()), *[impossible] * table.num_blocks]  # by end
-    for _ in range(len(table.ranks) // table.num_ranks):
+    for by_begin in rounds:
         before = best
         best = [impossible] * (table.num_blocks + 1)
-        for begin, slowest in enumerate(rounds):
+        for begin, slowest in enumerate(by_begin):
             seconds, so_far = before[begin]
             for end in range(begin + table.num_ranks, table.num_blocks + 1):
                 if slowest[end] <= bound and seconds + slowest[end] < best[end][0]:
@@ -290,8 +325,8 @@ def _best_rounds(table: _PrefixCosts, rounds: Sequence[Sequence[float]], bound: 
     return best[-1][1]
 
 
-def _slowest_of_round(table: _PrefixCosts, begin: int) -> list[float]:
-    """Compute how well the blocks from ``begin`` onward can be balanced over one stage per rank.
+def _slowest_of_round(table: _PrefixCosts, first: int, begin: int) -> list[float]:
+    """Compute how well the blocks from ``begin`` onward can be balanced over the round that starts at stage ``first``.
 
     Entry ``end`` of the result is the time of the slowest stage in the best split of blocks ``begin:end``. It is
     infinite if that range has fewer blocks than there are ranks.
@@ -303,7 +338,7 @@ def _slowest_of_round(table: _PrefixCosts, begin: int) -> list[float]:
         best = [math.inf] * (table.num_blocks + 1)
         for end in range(begin + stage + 1, table.num_blocks + 1):
             for middle in reversed(range(begin + stage, end)):
-                last = table.seconds(middle, end)
+                last = table.seconds(first + stage, middle, end)
                 if last >= best[end]:
                     break
                 best[end] = min(best[end], max(last, before[middle]))
@@ -314,14 +349,14 @@ def _slowest_of_round(table: _PrefixCosts, begin: int) -> list[float]:
 
 
 def _v(table: _PrefixCosts) -> Cuts:
-    """Return the best stage boundaries for a V placement, ignoring the memory limit."""
+    """Return the best stage boundaries for a V placement, ignoring the memory limits."""
     tried = _looped(table)
 
     def seconds(at: Sides) -> Price:
         return 0.0, sum(table.seconds(*stage) for stage in at)
 
     def sent(at: Sides) -> Price:
-        (_, a), (b, _) = at
+        (_, _, a), (_, b, _) = at
         return 2 * (table.outputs[a - 1] + table.outputs[b - 1]), max(table.seconds(*stage) for stage in at)
 
     candidates = []
@@ -348,68 +383,75 @@ def _inwards(table: _PrefixCosts, rank_s: float, stage_s: float, price: Callable
     frontier: dict[tuple[int, int], tuple[Price, Cuts, Cuts]] = {
         (0, table.num_blocks): ((0.0, 0.0), (0,), (table.num_blocks,))
     }
-    for ranks_left in reversed(range(1, table.num_ranks)):
+    last = table.num_ranks - 1
+    for rank in range(last):
         before = frontier
         frontier = {}
         for (i, j), (so_far, left, right) in before.items():
-            for a, b in _both_sides(table, i, j, ranks_left, rank_s, stage_s):
-                added, largest = price(((i, a), (b, j)))
+            for a, b in _both_sides(table, i, j, rank, rank_s, stage_s):
+                added, largest = price(((rank, i, a), (rank, b, j)))
                 here = (so_far[0] + added, max(so_far[1], largest))
                 if (a, b) not in frontier or here < frontier[a, b][0]:
                     frontier[a, b] = here, (*left, a), (b, *right)
     # The two stages of the innermost rank are adjacent.
-    ways = [
-        (
-            (so_far[0], max(so_far[1], price(((i, m), (m, j)))[1]), max(table.seconds(i, m), table.seconds(m, j))),
-            (*left, m, *right),
-        )
-        for (i, j), (so_far, left, right) in frontier.items()
-        for m in range(i + 1, j)
-        if table.seconds(i, j) <= rank_s and max(table.seconds(i, m), table.seconds(m, j)) <= stage_s
-    ]
+    ways = []
+    for (i, j), (so_far, left, right) in frontier.items():
+        for m in range(i + 1, j) if table.seconds(last, i, j) <= rank_s else ():
+            slower_s = max(table.seconds(last, i, m), table.seconds(last, m, j))
+            if slower_s <= stage_s:
+                largest = max(so_far[1], price(((last, i, m), (last, m, j)))[1])
+                ways.append(((so_far[0], largest, slower_s), (*left, m, *right)))
     return min(ways)[1]
 
 
 def _both_sides(
-    table: _PrefixCosts, i: int, j: int, ranks_left: int, rank_s: float, stage_s: float
+    table: _PrefixCosts, i: int, j: int, rank: int, rank_s: float, stage_s: float
 ) -> Iterator[tuple[int, int]]:
-    """Yield the ways in which one rank can take a stage from each end of blocks ``i:j`` within the time limits.
+    """Yield the ways in which ``rank`` can take a stage from each end of blocks ``i:j`` within the time limits.
 
     A result ``(a, b)`` gives blocks ``i:a`` and ``b:j`` to the rank, and leaves ``a:b`` for the remaining ranks.
     """
+    inner = table.speeds[rank + 1 : table.num_ranks]
+    inner_s = sum(inner) / table.speeds[rank] * rank_s  # the most that the remaining ranks can take, in this one's time
     for a in range(i + 1, j):
-        if table.seconds(i, a) > stage_s:
+        early_s = table.seconds(rank, i, a)
+        if early_s > stage_s:
             return
-        for b in reversed(range(a + 2 * ranks_left, j)):
-            if table.seconds(b, j) > stage_s or table.seconds(i, a) + table.seconds(b, j) > rank_s:
+        for b in reversed(range(a + 2 * len(inner), j)):
+            late_s = table.seconds(rank, b, j)
+            if late_s > stage_s or early_s + late_s > rank_s:
                 break
-            if table.seconds(a, b) <= ranks_left * rank_s:
+            if table.seconds(rank, a, b) <= inner_s:
                 yield a, b
 
 
-# Local search under a memory limit
+# Local search under memory limits
 
 
-def _move_cuts(table: _PrefixCosts, cuts: Cuts) -> Cuts:
+def _move_cuts(table: _PrefixCosts, fastest: Cuts) -> Cuts:
     """Move stage boundaries until no move improves the partition. Fitting in memory has the highest priority."""
+    load = cache(table.load)  # a move leaves most ranks as they are
 
-    def rate(cuts: Cuts) -> tuple[float, ...]:
-        memory = table.memory_by_rank(cuts)
-        excess = sum(max(0.0, nbytes - table.allowed) for nbytes in memory)
-        # Round to nine digits, so that sums in a different order compare equal.
-        return tuple(float(f"{x:.9g}") for x in (excess, table.step(cuts), table.sent(cuts), max(memory)))
+    # Values are rounded to nine digits, so that sums in a different order compare equal.
+    def excess(cuts: Cuts) -> list[float]:
+        loads = (load(*stages) for stages in table.by_rank(cuts))
+        return sorted((round(each, 9) for each in loads if each > 1), reverse=True)
 
-    rating = rate(cuts)
-    moved = True
-    while moved:
-        moved = False
-        for other in _moves(cuts):
-            if (rated := rate(other)) < rating:
-                cuts = other
-                rating = rated
-                moved = True
-                break
-    return cuts
+    def rate(cuts: Cuts) -> tuple[list[float], float, float]:
+        return excess(cuts), float(f"{table.step(cuts):.9g}"), table.sent(cuts)
+
+    def descend(cuts: Cuts) -> Cuts:
+        while True:
+            rating = rate(cuts)
+            better = (other for other in _moves(cuts) if excess(other) <= rating[0] and rate(other) < rating)
+            if (moved := next(better, None)) is None:
+                return cuts
+            cuts = moved
+
+    lightest = _lightest(table)
+    if excess(lightest):  # the limits leave little choice, and the way from the fastest partition is long
+        return descend(min(fastest, lightest, key=rate))
+    return min(descend(fastest), descend(lightest), key=rate)
 
 
 def _moves(cuts: Cuts) -> Iterator[Cuts]:

@@ -63,6 +63,7 @@ def simulate(
     *,
     action_s: float = 0.0,
     cores: float = math.inf,
+    speeds: Sequence[float] = (),
 ) -> Simulation:
     """Simulate one step of ``program``.
 
@@ -70,12 +71,13 @@ def simulate(
         link: One speed for all channels, or one per channel.
         action_s: The fixed overhead per action.
         cores: The number of cores that the ranks share. Each rank uses at most one.
+        speeds: The speed of each rank, by which its computing times are divided. The default is 1.
 
     Raises:
         ConfigError: If the program deadlocks or an argument is invalid.
     """
     _check(program, costs, link, cores, action_s)
-    run = _Simulator(program, costs, link, action_s, cores)
+    run = _Simulator(program, costs, link, action_s, cores, speeds or [1.0] * program.ranks)
     run.simulate_step()
     return Simulation(
         program=program,
@@ -118,12 +120,14 @@ class _Simulator:
         link: LinkSpeed | Mapping[Channel, LinkSpeed],
         action_s: float,
         cores: float,
+        speeds: Sequence[float],
     ) -> None:
         self.program = program
         self.costs = costs
         self.link = link
         self.action_s = action_s
         self.cores = cores
+        self.speeds = speeds
         self.now = self.worked = 0.0
         self.timeline: list[list[Span]] = [[] for _ in range(program.ranks)]
         self.position = [0] * program.ranks
@@ -160,7 +164,7 @@ class _Simulator:
             if needed is None or needed in self.available:
                 self.idle[rank] = False
                 self.started_s[rank] = self.now
-                heapq.heappush(self.jobs, (self.worked + self.seconds_of(action), rank))
+                heapq.heappush(self.jobs, (self.worked + self.seconds_of(action) / self.speeds[rank], rank))
 
     def finish(self, rank: int) -> None:
         action = self.program.actions[rank][self.position[rank]]
