@@ -224,6 +224,18 @@ def test_microbatches_fill_their_rounds_unless_their_number_may_change_the_loss(
     assert worthwhile_microbatches(240 * MB, config, Pipeline().layout(4), 1) == 5
 
 
+def test_a_new_pipeline_has_a_microbatch_per_worker_if_that_cannot_change_the_loss() -> None:
+    config = msgspec.structs.replace(config_of(8), grain_bytes=4 * MB)
+    layout = Pipeline().layout(8)
+    assert worthwhile_microbatches(26 * MB, config, layout, 1) == 7
+    assert worthwhile_microbatches(26 * MB, config, layout, 1, is_neutral=True) == 8
+
+    choice = Pipeline().placement.choose(facts_of(microbatches=7), 8)
+    choice = msgspec.structs.replace(choice, key=msgspec.structs.replace(choice.key, is_by_size=True))
+    stored = msgspec.structs.replace(config, measured=Measurements(world=8, transport="shm", pipeline=choice))
+    assert worthwhile_microbatches(26 * MB, stored, layout, 1, is_neutral=True) == 7
+
+
 def test_another_transport_triggers_a_new_choice(monkeypatch: pytest.MonkeyPatch) -> None:
     facts = facts_of(microbatches=8)
     was = resolved(monkeypatch, config_of(2), facts, Measuring(QUICK))

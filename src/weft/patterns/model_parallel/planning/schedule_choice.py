@@ -170,7 +170,7 @@ def check_pipeline_options(asked: PipelineOptions, accumulate: int) -> None:
 
 
 def worthwhile_microbatches(
-    nbytes: int, config: Config, layout: MeshLayout, chunks: int, rows: float = math.inf
+    nbytes: int, config: Config, layout: MeshLayout, chunks: int, rows: float = math.inf, is_neutral: bool = False
 ) -> int:
     """Return the default number of micro-batches.
 
@@ -181,6 +181,7 @@ def worthwhile_microbatches(
 
     Args:
         nbytes: The size of the parameters and of a local batch's activations.
+        is_neutral: Whether the number cannot change the loss. There are then at least as many as workers.
     """
     most = math.ceil(MICROBATCHES_PER_WORKER * layout.pipeline / chunks)
     if not config.grain_bytes:
@@ -189,6 +190,8 @@ def worthwhile_microbatches(
     if key and key.is_by_size and (key.layout, key.chunks) == (str(layout), chunks):
         return key.microbatches
     pieces = min(nbytes / config.grain_bytes, fastest_microbatches(rows, layout.pipeline))
+    if is_neutral:
+        pieces = max(pieces, layout.pipeline)
     if rows < math.inf and pieces > layout.pipeline:  # interleaved schedules need full rounds
         pieces = layout.pipeline * math.ceil(pieces / layout.pipeline)
     return min(math.ceil(pieces / chunks), most)

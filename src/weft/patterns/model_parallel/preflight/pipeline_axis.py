@@ -98,10 +98,11 @@ def choose_microbatches(trial: SplitTrial, facts: Facts) -> int:
         with full_precision(), wrapped(BlockForward, "checkpoint", lambda _, forward, run, *tensors: run()):
             activations = activation_bytes(tried.model, tried.batches, tried.local_batch)
     rows = math.inf
-    if is_by_size(trial) and config.counts_rows and is_division_neutral(facts) and not pattern.micro_tokens:
+    is_neutral = config.counts_rows and is_division_neutral(facts)
+    if is_by_size(trial) and is_neutral and not pattern.micro_tokens:
         rows = probe_briefly(partial(activation_rows, tried, tried.local_batch), trial.few, tried.microbatch)
 
     nbytes = activations + facts.model.param_bytes
-    wanted = worthwhile_microbatches(nbytes, config, trial.layout, pattern.pipelined.chunks, rows)
+    wanted = worthwhile_microbatches(nbytes, config, trial.layout, pattern.pipelined.chunks, rows, is_neutral)
     wanted = 1 if facts.findings.couples_examples else facts.passes_per_step(wanted)
     return num_microbatches(pattern.pipelined, wanted, tried.local_batch, min_microbatch_size(tried.model))
