@@ -53,11 +53,11 @@ class HostCheck:
         """Raise an error if a host keeps differing from the first. Its workers report any other problem."""
         nodes = [self.session.node_of(workers[0]) for workers in self.session.hosts]
         first = next((node for node in self.session.nodes if node.capacity), nodes[0])
-        others = [node for node in nodes if node is not first]
+        others = nodes[1:] if nodes[0] is first else nodes
         if not others or self.session.is_task_checked or self._admit_early(others):
             return
         if first not in nodes:  # --pattern auto leaves it idle, but its data is still the one that counts
-            nodes.append(first)
+            nodes = [first, *nodes]
         mark_start("checking the hosts again")
         problem = self._find_difference(nodes, interrupts)
         if not problem:
