@@ -9,6 +9,7 @@ from tests.support.machines.between_hosts import as_between_hosts
 
 from weft.clusters.agents.session import CHECK, LocalSession
 from weft.codecs.selection import LinkRow
+from weft.driver.planning import host_resources
 from weft.driver.planning.auto_choices import MeasureResults, keys_of
 from weft.driver.planning.facts import learn_facts
 from weft.engine.machines import Machines
@@ -33,8 +34,13 @@ def with_timings(config, facts, optimizer_s, **changes):
 
 
 @contextmanager
-def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, gpu_memory_left=0, **changes):
+def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, gpu_memory_left=0, speeds=None, **changes):
     """Pretend that a local run has hosts with ``per_host`` workers. It must use a link with sockets.
+
+    Args:
+        bytes_per_s: The rate of the links, or a function that returns it.
+        gpu_memory_left: The memory of every worker, or a list with that of each.
+        speeds: Those that the hosts' checks find, by worker. By default, they are equal.
 
     Yields:
         The configs of all preflights.
@@ -58,13 +64,18 @@ def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, gpu_memory
         preflights.append(config)
         return config, with_timings(config, facts, optimizer_s, **changes)
 
+    def room_of(machines, rank):
+        return gpu_memory_left[rank] if isinstance(gpu_memory_left, list) else gpu_memory_left
+
     def measure(request, links, *args):
-        rows = [LinkRow(members=list(link.member_ids), latency_s=1e-3, bytes_per_s=bytes_per_s) for link in links]
+        rate = bytes_per_s() if callable(bytes_per_s) else bytes_per_s
+        rows = [LinkRow(members=list(link.member_ids), latency_s=1e-3, bytes_per_s=rate) for link in links]
         return MeasureResults(rows[::-1], [], keys_of(links))
 
     with ExitStack() as patches:
         for target, name, value in [
-            (Machines, "gpu_bytes", lambda *_: gpu_memory_left),  # a limit for each worker, although it has no GPU
+            (Machines, "gpu_bytes", room_of),  # a limit for each worker, although it has no GPU
+            (host_resources, "checked_speeds", lambda session, workers: (speeds or [1.0] * workers)[:workers]),
             (LocalSession, "place", on_hosts),
             (LocalSession, "start_check", check_once),
             (LocalSession, "spans_hosts", property(lambda session: len(session.hosts) > 1)),
