@@ -302,10 +302,28 @@ def test_the_check_and_the_search_for_a_cause_respect_micro_tokens(batches, toke
     assert max(batch.numel() for batch, _ in batches) <= tokens
 
 
-def test_a_full_device_gets_no_backward_pass_of_two_examples(batches, monkeypatch):
+def test_a_full_host_gets_no_backward_pass_of_two_examples(batches, monkeypatch):
     monkeypatch.setattr(check, "LIGHT_BYTES", 0)
+    monkeypatch.setattr(check, "memory_left", lambda: 1)
     assert SUM in facts_of(losses.Summed(), batch=2).about_loss
     assert not any(backward for _, backward in batches)
+
+
+@pytest.mark.parametrize(("pattern", "batch"), [(weft.AllReduce(), 2), (weft.Pipeline(microbatches=4), 4)], ids=str)
+def test_single_examples_of_a_large_model_are_compared_with_their_pair(batches, monkeypatch, pattern, batch):
+    class Layers(Regression):
+        def model(self):
+            return nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 8), nn.Linear(8, 8), nn.Linear(8, 1))
+
+    class Normalized(Layers):
+        def loss(self, model, batch):
+            loss = super().loss(model, batch)
+            return loss / loss.detach()
+
+    monkeypatch.setattr(check, "LIGHT_BYTES", 0)
+    assert "divided_batch" not in facts_of(Layers(), pattern, batch=batch).findings.unchecked
+    assert [len(examples[0]) for examples, backward in batches if backward] == [1, 1, 2]
+    assert "gradient" in facts_of(Normalized(), pattern, batch=batch).about_loss
 
 
 @pytest.mark.parametrize(("draw", "passes"), [(lambda: torch.rand(()), 7), (random.random, 8), (np.random.randn, 8)])

@@ -44,6 +44,7 @@ from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.side_effects import preserve_model_state
 from weft.engine.step_options import is_division_fitted, validation_batch_size
 from weft.engine.tolerances import base_tolerance
+from weft.machine.resource_limits import memory_left
 from weft.task import Task
 from weft.task_support.progress import read_fields
 
@@ -56,6 +57,7 @@ TOLERANCE = 2e-4  # relative to the difference between the parts
 CONCENTRATION = 5  # how many times larger a router's relative error must be than that of the other parameters
 REPEATS = 8  # of a comparison that uses random numbers, which may have an effect only now and then
 GROSS = 0.05  # the smallest relative error to look for in a random loss
+PEAK_ACTIVATIONS = 1.5  # the memory of a backward pass with its temporaries, relative to the saved activations
 ZERO_LOSS = Inconclusive("the loss of a small batch is zero")
 NO_ROOM = "two examples need more memory than one micro-batch"
 #: The t-statistic that counts as an error, by the number of samples. Noise exceeds each with a probability of 2e-5.
@@ -85,7 +87,7 @@ class DivisionCheck:
         self.why_no_gradient = ""
         if trial.step.side_effects.writes_parameter or hooked_parameter(trial.model):
             self.why_no_gradient = "the task changes a parameter or its gradient"
-        elif self.limit == 1 and not (self.is_light or is_division_fitted(trial.config)):
+        elif self.limit == 1 and not (self.is_light or is_division_fitted(trial.config) or is_pair_safe(trial)):
             self.why_no_gradient = NO_ROOM
 
     def run(self) -> Outcome:
@@ -313,6 +315,15 @@ class DivisionCheck:
         if difference_of_rerun() > (ROUNDING if self.passes.sampling else rounding):
             return Inconclusive("the gradient is random")
         return causes.of_gradient(self.trial.name, routers)
+
+
+def is_pair_safe(trial: TriedTask) -> bool:
+    """Return True if a backward pass of two examples would fit, or raise an error instead of waking the OOM killer."""
+    if trial.loader.place.device.type != "cpu":
+        return True
+    activation_bytes = 2 * trial.step.activation_bytes / trial.microbatch
+    gradient_bytes = sum(p.nbytes for p in trial.model.parameters() if p.requires_grad)
+    return gradient_bytes + PEAK_ACTIVATIONS * activation_bytes <= memory_left()
 
 
 def is_near(found: Comparison, rounding: float) -> bool:
