@@ -19,21 +19,23 @@ ELIMINATION_Z = 2.5  # standard errors by which a candidate must trail to be eli
 class ScheduleRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The settings of a trial, which times several pipeline schedules in turns.
 
-    In each turn, every remaining candidate runs ``steps`` steps. No new turn starts once ``seconds`` have passed.
+    In each turn, every remaining candidate runs ``steps`` steps, which are predicted to take ``turn_s``. The workers
+    start no further candidate or turn that would end after ``seconds``.
     """
 
     config: Config
     facts: Facts
-    contenders: list[PipelineChoice | None]  # None stands for the run as ``config`` describes it
+    contenders: list[PipelineChoice]
     total_steps: int
     steps: int
+    turn_s: float
     turns: int
     seconds: float
 
     @property
     def configs(self) -> list[Config]:
         """The config of each candidate."""
-        return [self.config.with_pipeline_choice(each) if each else self.config for each in self.contenders]
+        return [self.config.with_pipeline_choice(each) for each in self.contenders]
 
 
 def trial_group_name(contender: int, name: str, aside: bool) -> str:

@@ -28,6 +28,7 @@ from weft.engine.gradients.compression_plan import CompressionPlan
 from weft.engine.machines import Machines
 from weft.engine.model.devices import choose_device, gpu_uuid, worker_device
 from weft.job.measurements import (
+    MIN_TURNS,
     MeasureRequest,
     ScheduleRequest,
     pair_name,
@@ -135,11 +136,12 @@ def time_candidates(handle: ProcessHandle) -> None:
             if rank == 0:
                 handle.send(what)
 
-        def in_time() -> bool:
-            return time.monotonic() - begun < request.seconds
+        def has_time_for(seconds: float) -> bool:
+            return time.monotonic() - begun + seconds <= request.seconds
 
         for k, (variant, link_names) in enumerate(zip(among, names, strict=True)):
             say({"first": k})
+            loading_start = time.monotonic()
             own_links = {name: links[at] for name, at in link_names.items()}
             runs.append(
                 at_end.enter_context(first_steps(handle, own_links, variant, request.facts, request.total_steps))
@@ -147,7 +149,8 @@ def time_candidates(handle: ProcessHandle) -> None:
             timings.append([])
             next(runs[-1])  # a warm-up step
             each = (left - room()) / len(runs)
-            if not all(all_gather_object(links[WORLD], in_time() and room() > MEMORY_HEADROOM * each)):
+            another_s = time.monotonic() - loading_start + (len(runs) + 1) * MIN_TURNS * request.turn_s
+            if not all(all_gather_object(links[WORLD], has_time_for(another_s) and room() > MEMORY_HEADROOM * each)):
                 break
         remaining = list(range(len(runs)))
         while remaining:
@@ -159,9 +162,9 @@ def time_candidates(handle: ProcessHandle) -> None:
                 for _ in range(request.steps):
                     next(runs[k])
                 timings[k].append((time.perf_counter() - turn_start) / request.steps)
-            remaining = all_gather_object(
-                links[WORLD], remaining_candidates(timings, request.turns) if in_time() else []
-            )[0]
+            remaining = remaining_candidates(timings, request.turns)
+            round_s = request.steps * sum(timings[k][-1] for k in remaining)
+            remaining = all_gather_object(links[WORLD], remaining if has_time_for(round_s) else [])[0]
         say({"seconds": timings})
 
 

@@ -196,10 +196,17 @@ def test_trials_stop_at_their_time_budget(monkeypatch: pytest.MonkeyPatch) -> No
     takes = Slow({}, room=1)
     decided(monkeypatch, takes, resolved, steps=10_000)
     assert len(takes.seen) == 2
-    assert given == pytest.approx([allowed, 0.6 * allowed]), "so long members may take turns"
+    assert given == pytest.approx([share * allowed - schedule_trial.START_S for share in (1, 0.6)])
     takes = Slow({}, room=1)
     decided(monkeypatch, takes, resolved_of(Pipeline(trial="always")), steps=10_000)
     assert len(takes.seen) > 2
+
+
+def test_a_failed_trial_is_not_repeated_beyond_the_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+    resolved, takes = resolved_of(Pipeline()), FakeTrial({}, fails=("1f1b",))
+    monkeypatch.setattr(schedule_trial.time, "monotonic", lambda: 1000.0 * len(takes.seen))
+    assert decided(monkeypatch, takes, resolved, steps=10_000) is resolved
+    assert len(takes.seen) == 1
 
 
 # -- the result of a trial

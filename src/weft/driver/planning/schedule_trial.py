@@ -33,13 +33,13 @@ from weft.job.measurements import (
     logs_of,
     trial_group_name,
 )
-from weft.report.exporters import Observer, SilentObserver
+from weft.report.exporters import Observer
 from weft.utils.manual_pages import with_page
 
 MAX_TURNS = 16  # the maximum number of turns
 TURN_S = 0.2  # minimum duration of a candidate's turn; short steps are repeated to fill it
-START_S = 5.0  # estimated startup time of the workers
-TRIAL_FRACTION = 0.05  # the fraction of the predicted remaining run time that a trial may take
+START_S = 5.0  # estimated time to start and stop the workers
+TRIAL_FRACTION = 0.01  # the fraction of the predicted remaining run time that a trial may take
 NO_END_S = 1e9
 PROGRESS_S = 10.0  # report progress at this interval even if no candidate was eliminated
 
@@ -69,28 +69,8 @@ def pays(resolved: Resolved, links_of: LinksOf, steps: int) -> bool:
     if pattern.placement.trial_mode == "always":
         return bool(contenders)
     step_s = predicted_s(resolved, links_of)
-    return len(contenders) > 1 and trial_seconds([step_s] * len(contenders)) <= TRIAL_FRACTION * steps * step_s
-
-
-def trial_seconds(step_times: Sequence[float]) -> float:
-    """Return the shortest duration of a trial of candidates with these step times. A first step takes twice as long."""
-    return START_S + sum(2 * step_s + MIN_TURNS * max(step_s, TURN_S) for step_s in step_times)
-
-
-def time_alone(resolved: Resolved, links_of: LinksOf, total_steps: int, step_s: float, session: Session) -> list[float]:
-    """Time the steps of a run as it is planned, and return the step time of each turn."""
-    each = math.ceil(TURN_S / step_s)
-    request = ScheduleRequest(
-        config=resolved.config,
-        facts=resolved.facts,
-        contenders=[None],
-        total_steps=max(total_steps, 2 + each * MIN_TURNS),
-        steps=each,
-        turns=MIN_TURNS,
-        seconds=NO_END_S,
-    )
-    (turns,) = try_out(resolved, request, links_of, session, SilentObserver())
-    return turns
+    shortest_s = START_S + len(contenders) * (2 * step_s + MIN_TURNS * max(step_s, TURN_S))  # a first step takes 2x
+    return len(contenders) > 1 and shortest_s <= TRIAL_FRACTION * steps * step_s
 
 
 def decide(
@@ -116,7 +96,7 @@ def decide(
     def say(kind: str, text: str) -> None:
         observer.on_event(Event(kind=kind, role="driver", values={"text": text}))
 
-    while waiting and (not timings or time.monotonic() + longest <= until):
+    while waiting and time.monotonic() + longest <= until:
         begun = time.monotonic()
         among = waiting[:1] if alone else waiting
         request = ScheduleRequest(
@@ -125,8 +105,9 @@ def decide(
             contenders=[contenders[k] for k in among],
             total_steps=max(total_steps, 2 + each * turns),  # the trial may be longer than a short run
             steps=each,
+            turn_s=each * step_s,
             turns=turns,
-            seconds=until - begun,
+            seconds=until - begun - START_S,
         )
         try:
             step_times = try_out(resolved, request, links_of, session, observer)
@@ -136,6 +117,7 @@ def decide(
             if len(among) > 1:  # separate trials show which candidate fails
                 say("trying", f"trying each candidate separately, because they failed together: {error}")
                 alone = True
+                longest = time.monotonic() - begun
                 continue
             if among == [0]:
                 raise
@@ -148,7 +130,7 @@ def decide(
         timings |= zip(among, step_times, strict=False)
         longest = max(longest, time.monotonic() - begun)
         waiting = waiting[max(1, len(step_times)) :]
-    return with_choice(resolved, contenders, steps_of(timings))
+    return with_choice(resolved, contenders, steps_of(timings)) if timings else resolved
 
 
 def try_out(
@@ -161,7 +143,7 @@ def try_out(
     timings: list[list[float]] = []
     last_shown: tuple[list[int], float] = [], 0.0  # the candidates in the last progress message, and its time
 
-    names = [resolved.pattern.placement.describe(one) if one else "the layout" for one in request.contenders]
+    names = [resolved.pattern.placement.describe(one) for one in request.contenders]
 
     def say(remaining: Sequence[int], what: str) -> None:
         text = f"trying {', '.join(names[k] for k in remaining)}: {what}"
@@ -185,7 +167,7 @@ def try_out(
         msgspec.to_builtins(request),
         trial_links(resolved, request, links_of),
         on_message,
-        doing=f"in a trial of {', '.join(names)}" + " (-o trial=never disables trials)" * any(request.contenders),
+        doing=f"in a trial of {', '.join(names)} (-o trial=never disables trials)",
         silence_s=math.inf,  # no timeout: the model may be slow, and the user can interrupt
     )
     return timings

@@ -180,7 +180,7 @@ class Pipeline(SplitPattern):
         microbatches: Number of micro-batches per step. 0 selects up to four per worker, by size.
         stages_per_worker: Number of stages on each worker. 0 selects it automatically.
         chunks: Number of time chunks per sequence, which lets the layers of a recurrent model run concurrently.
-        trial: Whether to time the most promising schedules before training. ``"auto"`` does so if it takes less than 5%
+        trial: Whether to time the most promising schedules before training. ``"auto"`` does so if it takes at most 1%
             of the run.
         accumulate: Must be 1. Use ``microbatches`` instead.
 

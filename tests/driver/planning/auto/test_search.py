@@ -12,7 +12,6 @@ from torch import nn
 
 import weft
 from weft.clusters.agents.session import CHECK, LocalSession
-from weft.driver.planning import schedule_trial
 from weft.errors import ConfigError, MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -191,24 +190,6 @@ def test_a_resume_keeps_the_choice_on_the_same_machines(tmp_path):
     with pretended_machines():
         assert weft.resume(tmp_path / "other", task=Stacked(), workers=3).layout["name"] == "allreduce"
     assert_equals_plain_loop(tmp_path / "other")
-
-
-def test_a_trial_decides_between_close_layouts(tmp_path):
-    time_alone = schedule_trial.time_alone
-
-    def timed(resolved, *args):
-        assert min(time_alone(resolved, *args)) > 0
-        return [1.0 if resolved.config.pattern == "allreduce" else 2.0]
-
-    with (
-        pretended_machines(optimizer_s=12 * EXAMPLE_S),
-        mock.patch.object(schedule_trial, "TRIAL_FRACTION", 10),
-        mock.patch.object(schedule_trial, "time_alone", timed),
-    ):
-        result = run(tmp_path, options={"accumulate": 2})
-    assert (result.layout["name"], result.layout["predicted_step_s"]) == ("allreduce", 1.0)
-    assert candidates(tmp_path)["sharded, reshard=false"]["is_timed"]
-    assert_equals_plain_loop(tmp_path)
 
 
 def test_a_comparison_has_a_row_for_auto(tmp_path):

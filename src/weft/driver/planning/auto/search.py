@@ -8,7 +8,6 @@ forecast. Layouts that are close to it are timed, if the run is long enough.
 from __future__ import annotations
 
 import dataclasses
-import statistics
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -19,7 +18,6 @@ from msgspec.structs import replace
 from weft.clusters.base import Session
 from weft.config import Config
 from weft.driver.newest_checkpoint import NewestCheckpoint
-from weft.driver.planning import schedule_trial
 from weft.driver.planning.auto import ranking
 from weft.driver.planning.auto.forecast import bound_of, forecast_of, perfect_step_s
 from weft.driver.planning.auto.ranking import Forecast
@@ -28,7 +26,7 @@ from weft.driver.planning.choices import Choices, with_timed_schedules
 from weft.driver.planning.fitting.fitter import CERTAIN_SHORTAGE, Fitter
 from weft.driver.planning.fitting.situation import Fit
 from weft.driver.planning.placement import place_processes
-from weft.errors import ConfigError, DataError, DeadlineExceeded, MemberFailed, TaskError, WeftError
+from weft.errors import ConfigError, DataError, MemberFailed, TaskError, WeftError
 from weft.job.layouts import ALLREDUCE, ONE_HOST, Layout, in_layout, layout_flags, layouts_for
 from weft.patterns.registry import pattern_of
 from weft.plan import Decision, LayoutPlan
@@ -142,9 +140,6 @@ class Search:
 
     def run(self) -> tuple[Choices, Fit | None]:
         best = self._best_checked()
-        if not self.only_plan:
-            self._time_close_ones()
-            best = self._best_checked()  # a trial may have changed the order
         return self._settle(best), best.fit
 
     def _best_checked(self) -> Candidate:
@@ -241,42 +236,6 @@ class Search:
             if not candidate.reason:
                 candidate.config = with_defaults_of(config, candidate.config)
                 candidate.forecast = bound_of(candidate.config, reference, self.done, self.preflight_s)
-
-    # -- trials
-
-    def _time_close_ones(self) -> None:
-        for candidate in self._affordable_close_ones():
-            if candidate.choices is None and not candidate.reason:
-                self._check(candidate)
-        checked = [each for each in self._affordable_close_ones() if each.choices]
-        for candidate in checked if len(checked) > 1 else ():
-            assert candidate.choices is not None
-            place_processes(candidate.config, self.session)
-            try:
-                step_s = self._time(candidate.layout.name, candidate.choices, candidate.forecast.step_s)
-            except (MemberFailed, DeadlineExceeded) as error:
-                candidate.reason = self._reason_of(error, candidate.layout.name)
-            else:
-                candidate.forecast = forecast_of(candidate.choices, self.done, step_s)
-
-    def _affordable_close_ones(self) -> list[Candidate]:
-        """Return the best of the close layouts, as far as their trials and missing preflights fit in the budget."""
-
-        def cost_s(candidate: Candidate) -> float:
-            trial_s = schedule_trial.trial_seconds([candidate.forecast.step_s])
-            return trial_s if candidate.choices else trial_s + self.preflight_s
-
-        close = [self.candidates[name] for name in ranking.close_ones(self.forecasts)]
-        while close and sum(map(cost_s, close)) > schedule_trial.TRIAL_FRACTION * close[0].forecast.job_s:
-            close.pop()
-        return close
-
-    def _time(self, name: str, choices: Choices, step_s: float) -> float:
-        report_status(f"Timing {name}")
-        turns = schedule_trial.time_alone(
-            choices.resolved, choices.transport.links, choices.total_steps, step_s, self.session
-        )
-        return statistics.median(turns)
 
     # -- the decision
 

@@ -65,7 +65,7 @@ MICROBATCHES: dict[str, Any] = {
 PER_WORKER: dict[str, Any] = {"doc": "Number of stages on each worker. 0 selects it automatically."}
 TRIAL: dict[str, Any] = {
     "doc": (
-        "Time a few steps of the most promising schedules before training. With auto, do so if it takes less than 5% "
+        "Time a few steps of the most promising schedules before training. With auto, do so if it takes at most 1% "
         "of the run."
     )
 }
