@@ -10,7 +10,9 @@ from unittest import mock
 
 from tests.generated.entries import Entry, Setting
 from tests.generated.layouts import PATTERNS
+from tests.generated.models import MODELS
 from tests.generated.runs import Run, Setup
+from tests.support.machines.measured_steps import forced_switch
 
 from weft.finished_run.checkpoint_pruning import prune_run
 from weft.testing import delay, kill, out_of_memory
@@ -44,6 +46,14 @@ def exhausted(run: Run, step: int) -> None:
 def stopped(run: Run, step: int) -> None:
     run.start(stop_at=step)
     run.resume()
+
+
+def switched(run: Run, step: int) -> None:
+    with forced_switch(step, lambda option: True, speeds=[1.0, 0.3, 0.3][: run.setup.workers]) as proposed:
+        result = run.start()
+    steps = [switch["step"] for switch in result.layout["switches"]]
+    is_explained = not proposed or "advice" in run.event_kinds  # the task allows no other plan
+    assert steps[:1] == [step] or (is_explained and run.setup.model.name != "plain"), f"It switched at {steps}."
 
 
 def requeued(run: Run, step: int) -> None:
@@ -136,6 +146,13 @@ HISTORIES = [
         never=("recompute", "zero_bubble", "step10"),
     ),
     History("stop", stopped),
+    # Another layout has other random numbers and other readers, which only a change by the user can reproduce.
+    History(
+        "switch",
+        switched,
+        only={"pattern": ("auto",)},
+        never=("own_generator", *(model.name for model in MODELS if model.is_random)),
+    ),
     History("requeue", requeued),
     History("resize", change=resized),
     change_to("allreduce", workers=2),

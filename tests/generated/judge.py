@@ -98,6 +98,7 @@ class Judge:
         if is_exact and not setup.model.is_random:
             passed += self._compare_with_plain_loop(run, weights, step, folder)
         is_disturbed = case["history"].name != "none" or setup.loaders != 0
+        is_disturbed &= case["history"].name != "switch"  # which changes the rounding
         if not passed or (is_disturbed and later == setup):
             expected = self._twin(run, step)
             has_same_order = stages_of(run.folder) == stages_of(folder / "twin")

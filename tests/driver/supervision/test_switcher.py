@@ -12,12 +12,14 @@ from tests.support.patterns.split import Stacked
 from tests.support.reference import distance, train_reference
 
 import weft
+from weft.clusters.agents.session import LocalSession
 from weft.driver.planning.auto.balancing import BALANCED
 from weft.driver.planning.auto.prospects import Conditions
 from weft.driver.supervision.switcher import Switcher
+from weft.errors import MemberFailed
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
-from weft.testing import kill
+from weft.testing import kill, raise_error
 
 pytestmark = pytest.mark.multiprocess
 
@@ -88,9 +90,9 @@ def test_a_switch_loses_no_step_and_equals_a_plain_loop(tmp_path, name, machines
 
 
 @pytest.mark.parametrize(("name", "machines", "speeds", "arguments"), CANDIDATES)
-def test_a_kill_before_the_first_step_after_a_switch_keeps_the_new_plan(tmp_path, name, machines, speeds, arguments):
+def test_a_kill_just_after_a_switch_keeps_the_new_plan(tmp_path, name, machines, speeds, arguments):
     with pretended_machines(**machines), forced_switch(5, is_target(name), speeds):
-        result = run(tmp_path, faults=[kill(rank=0, step=6)], restarts=1, **arguments)
+        result = run(tmp_path, faults=[kill(rank=0, step=7)], restarts=1, **arguments)
     assert [target[: len(name)] for target in targets(result)] == [name]
     assert [event.values["from_step"] for event in events(tmp_path, "restarted")] == [5]
     assert_equals_plain_loop(tmp_path)
@@ -109,16 +111,38 @@ def test_a_kill_while_the_workers_stop_for_a_switch_is_an_ordinary_failure(tmp_p
     assert_equals_plain_loop(tmp_path)
 
 
+@pytest.mark.parametrize("kind", ["preflight", "worker"])
+def test_a_kill_between_the_two_layouts_loses_nothing(tmp_path, kind):
+    start = LocalSession.start
+    killed = []
+
+    def start_and_kill(session, members, *args):
+        start(session, members, *args)
+        if proposed and members[0].role == kind and not killed:
+            killed.append(kind)
+            session.kill(members[-1].member)
+
+    with (
+        pretended_machines(),
+        forced_switch(5, named("pipeline")) as proposed,
+        mock.patch.object(LocalSession, "start", start_and_kill),
+    ):
+        run(tmp_path)
+    assert killed
+    assert_trains_each_step_once(tmp_path, 12)
+    assert_equals_plain_loop(tmp_path)
+
+
 def test_a_resume_continues_with_the_new_layout(tmp_path):
-    with pretended_machines(), forced_switch(5, named("pipeline")):
-        run(tmp_path, steps=8)
+    with pretended_machines(), forced_switch(5, named("pipeline")), pytest.raises(MemberFailed):
+        run(tmp_path, steps=30, faults=[raise_error(rank=1, step=28)], save_every=25)
     with pretended_machines() as preflights:
-        result = weft.resume(tmp_path, task=Stacked(), steps=12)
+        result = weft.resume(tmp_path, task=Stacked())
     assert [config.pattern for config in preflights] == ["pipeline"]
     assert targets(result) == ["pipeline"]
     assert json.loads((tmp_path / "result.json").read_text())["layout"] == result.layout
-    assert "switched to pipeline" in weft.report(tmp_path).read_text()
-    assert_equals_plain_loop(tmp_path)
+    assert "switched to pipeline" in result.report().read_text()
+    assert_equals_plain_loop(tmp_path, steps=30)
 
 
 # -- The decision

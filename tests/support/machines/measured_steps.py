@@ -95,7 +95,8 @@ def forced_switch(step, is_wanted=lambda option: option.kind == "layout", speeds
     def decide(samples, outlook, predict):
         if latest[0] != step - 1 or proposed:  # the workers see the request during the next step
             return None
-        pace = samples[-1]._replace(step_s=outlook.step_s, compute_s=0.0, speeds=speeds or outlook.speeds)
+        workers = len(outlook.speeds)
+        pace = samples[-1]._replace(step_s=outlook.step_s, compute_s=0.0, speeds=(speeds or outlook.speeds)[:workers])
         proposed.extend(filter(is_wanted, predict(pace).options))
         return Proposal(pace._replace(step_s=ENDLESS_S), list(proposed)) if proposed else None
 

@@ -71,16 +71,14 @@ class PaceMeter:
         busy = self.busy_seconds([each.examples / each.steps for each in workers])
         speeds = [busy_s / compute_s for busy_s, compute_s in zip(busy, compute, strict=True)]
         lengths = [each.elements / each.examples if each.examples else 0.0 for each in workers]
+        speeds = without_lengths(speeds, lengths, self.planned)
+        compute_s = max(busy_s / speed for busy_s, speed in zip(busy, speeds, strict=True))
 
         # A worker that has saved or validated makes the others wait in their next step, but does not wait itself.
-        step_s = min(each.seconds / each.steps for each in workers)
-        step_s -= max(each.data_s / each.steps for each in workers)
-        return Sample(
-            step_s=max(step_s, *compute),
-            compute_s=max(compute),
-            speeds=without_lengths(speeds, lengths, self.planned),
-            steps=min(each.steps for each in workers),
-        )
+        whole_s = min(each.seconds / each.steps for each in workers)
+        loading_s = max(each.data_s / each.steps for each in workers)
+        waiting_s = max(0.0, whole_s - loading_s - max(compute))
+        return Sample(compute_s + waiting_s, compute_s, speeds, steps=min(each.steps for each in workers))
 
 
 def without_lengths(speeds: Sequence[float], lengths: Sequence[float], planned: Sequence[float]) -> list[float]:
@@ -92,9 +90,9 @@ def without_lengths(speeds: Sequence[float], lengths: Sequence[float], planned: 
     if not all(lengths):
         return list(speeds)
     mean = statistics.fmean(lengths)
-    common = statistics.median(speed / expected for speed, expected in zip(speeds, planned, strict=True))
-    corrected = []
-    for speed, length, expected in zip(speeds, lengths, planned, strict=True):
-        low, high = sorted([speed, speed * (length / mean) ** 2])
-        corrected.append(min(max(common * expected, low), high))
-    return corrected
+    limits = [
+        sorted([speed / expected, speed / expected * (length / mean) ** 2])
+        for speed, length, expected in zip(speeds, lengths, planned, strict=True)
+    ]
+    common = statistics.median(limit for pair in limits for limit in pair)  # within all limits, if any factor is
+    return [expected * min(max(common, low), high) for expected, (low, high) in zip(planned, limits, strict=True)]

@@ -70,6 +70,25 @@ def test_the_winner_equals_a_plain_loop_across_a_kill(tmp_path, name, machines, 
         assert len(preflights) == 1
 
 
+@pytest.mark.parametrize(
+    ("flags", "machines", "arguments"),
+    [
+        ("--pattern allreduce --balance auto", {"speeds": [1, 0.3]}, {}),
+        ("--pattern pipeline", {"speeds": [1, 0.3]}, {"balance": "none"}),
+        ("--pattern allreduce --workers 1", {"speeds": [0.3, 1], "bytes_per_s": 1}, {"link": "tcp"}),
+        (
+            "--pattern allreduce --workers 2",
+            {"speeds": [1, 1, 0.1]},
+            {"workers": 3, "link": "tcp", "balance": "none", "options": {"accumulate": 2}},
+        ),
+    ],
+)
+def test_the_layout_suits_unequal_speeds(tmp_path, flags, machines, arguments):
+    with pretended_machines(**machines):
+        assert run(tmp_path, **arguments).layout["flags"] == flags, candidates(tmp_path)
+    assert_equals_plain_loop(tmp_path)
+
+
 def test_a_model_that_does_not_fit_is_sharded(tmp_path):
     options = {"accumulate": 2}  # which rules out a pipeline
     with pretended_machines(per_host=3):
@@ -94,8 +113,8 @@ class Normalized(Stacked):
 
 
 def test_batch_norm_keeps_the_local_batches(tmp_path):
-    with pretended_machines(bytes_per_s=1):
-        assert run(tmp_path, Normalized()).layout["name"] == "allreduce"
+    with pretended_machines(bytes_per_s=1, speeds=[1, 0.3]):
+        assert run(tmp_path, Normalized()).layout["flags"] == "--pattern allreduce"
     found = candidates(tmp_path)
     assert "BatchNorm" in found["pipeline"]["reason"]
     assert "BatchNorm" in found["allreduce on one host"]["reason"]
