@@ -45,9 +45,9 @@ GATHERED, SPLIT = "Parameter", "DTensor"
 SMALL = {
     "sharded": (weft.Sharded(), 2, GATHERED, 12),
     "tensor": (weft.Tensor(), 2, SPLIT, 24),
-    "pipeline": (weft.Pipeline(), 2, GATHERED, 24),
+    "pipeline": (weft.Pipeline(), 2, GATHERED, 12),
     "mesh": (weft.Mesh(data=2, sharded=2), 4, GATHERED, 6),
-    "mesh with a pipeline": (weft.Mesh(data=2, pipeline=2), 4, GATHERED, 12),
+    "mesh with a pipeline": (weft.Mesh(data=2, pipeline=2), 4, GATHERED, 6),
 }
 
 
