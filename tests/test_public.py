@@ -46,6 +46,8 @@ def test_python_and_the_command_line_have_the_same_settings() -> None:
     run, resume = (inspect.signature(each).parameters for each in (weft.run, weft.resume))
     for name, setting in run_settings.SETTINGS.items():
         default = None if name in run_settings.DEFAULT_TO_NONE else run_settings.DEFAULTS[name]
+        if name == "balance":  # its default is marked, so that --pattern auto may change it
+            default = run_settings.DEFAULTS[name]
         assert run[name].default == default, name
         assert (name in resume) == setting.resumes, name
     assert set(run_settings.SETTINGS) == set(SETTING_NAMES)

@@ -54,7 +54,7 @@ from weft.tools.comparison import page, table
 def test_workers_need_gpu_memory_and_servers_main_memory(pattern, gpu_mb, host_mb, has_servers, said, certain):
     facts = facts_of(device="cuda", gpu_memory_left=gpu_mb * MB, memory_left=host_mb * MB)
     config = make_config("digits", pattern, "local", {}, {}, 8, 8, partition="shuffle")
-    session = types.SimpleNamespace(is_on_first_host=lambda member: has_servers)
+    session = types.SimpleNamespace(is_on_first_host=lambda member: has_servers, host_names=[])
     short = shortage_of(registry.build(pattern, {}), facts, config, "tcp", session)
     assert short is None if said is None else said in short.text and short.certain == certain
 
@@ -99,7 +99,7 @@ def test_the_plan_counts_the_temporaries_of_a_foreach_step():
     optimizer = OptimizerFacts(state_bytes=160 * MB, temporaries=StepTemporaries(1.0, "fused=True"))
     facts = facts_of(device="cuda", gpu_memory_left=350 * MB, activation_bytes=10 * MB, optimizer=optimizer)
     config = make_config("digits", "allreduce", "local", {}, {}, 8, 8, partition="shuffle")
-    shortage = shortage_of(weft.AllReduce(), facts, config, "nccl", None)
+    shortage = shortage_of(weft.AllReduce(), facts, config, "nccl", types.SimpleNamespace(host_names=[]))
     assert "may take 419 MB" in shortage.text
     assert "Pass fused=True" in shortage.text
 

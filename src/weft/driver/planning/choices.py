@@ -41,6 +41,8 @@ class Choices:
     decision: Decision | None = None  # if --pattern auto has chosen the layout now
     early_facts: Facts | None = None  # those of the preflight that the other hosts have repeated, if it was another one
     preflight_s: float = 0.0
+    checking_s: float = 0.0  # the part of it after the imports, the data and the model
+    early_data_s: float = 0.0  # the time for which the first workers have loaded their data during the preflight
     #: The other layouts of ``--pattern auto`` that have had a preflight: their choices, or why they are dropped.
     others: Mapping[str, Choices | str] = dataclasses.field(default_factory=dict)
 

@@ -48,6 +48,8 @@ class EarlyChecks:
     def __init__(self, session: Session, config: Config, is_wanted: bool) -> None:
         self.config = config
         self.nodes: list[Node] = []
+        self.built_at = time.monotonic()  # when the preflight had its data and its model
+        self.data_s = 0.0  # the time that workers save by loading their data early
         self._device = ""  # of the workers, once the preflight has built the task
         self._built: set[Node] = set()
         self._facts: dict[Node, Facts | None] = {}
@@ -85,6 +87,8 @@ class EarlyChecks:
 
     def on_message(self, message: dict[str, Any]) -> None:
         """Handle a message of the preflight."""
+        if "built" in message:
+            self.built_at = time.monotonic()
         if not self.nodes:
             return
         self._are_imports_safe |= "imports_are_safe" in message
@@ -97,6 +101,7 @@ class EarlyChecks:
         # The user's code runs on the other hosts only once its downloads and caches are complete.
         if "built" in message and not self._device:
             self._device = message["built"]["device"]
+            self.data_s = message["built"]["seconds"]
             self._has_spare_core = message["built"]["cores"] > self.config.threads
             job = Job(config=self.config, run_dir="", is_checked=True, is_timed=False)
             job = msgspec.structs.replace(job, measures_speed=self.measures_speed)

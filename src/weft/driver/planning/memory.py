@@ -131,11 +131,13 @@ def _main_memory(each: dict[str, int], staged: int, pattern: Pattern, facts: Fac
 
 
 def worker_room(facts: Facts, config: Config) -> tuple[int, str]:
-    """Return the bytes that a worker has for its tensors, or 0 if that is unknown, and words that name the limit."""
-    if facts.machines.device != "cpu":
-        return facts.machines.gpu_memory_left, "free on its GPU"
-    rooms = facts.machines.cpu_rooms(0, _local_workers(facts.machines, config))
-    return min(((nbytes, limit) for limit, nbytes in rooms.items() if nbytes > 0), default=(0, ""))
+    """Return the least bytes that a worker has for its tensors, or 0 if unknown, and words that name the limit."""
+    machines = facts.machines
+    if machines.device != "cpu":
+        return machines.gpu_memory_left, "free on its GPU"
+    hosts = machines.for_fewer(config.workers).hosts or [range(config.workers)]
+    rooms = (room for ranks in hosts for room in machines.cpu_rooms(ranks[0], len(ranks)).items())
+    return min(((nbytes, limit) for limit, nbytes in rooms if nbytes > 0), default=(0, ""))
 
 
 def _table_shortage(

@@ -196,8 +196,15 @@ def inspect_and_choose(
 
     only_plan = folder is None
     choices = choose(config, facts, session, observer, checkpoint, only_plan, early.speeds or speeds, times_schedules)
-    preflight_s = time.monotonic() - begun
-    return dataclasses.replace(choices, notes=[*choices.notes, *notes], warnings=warnings, preflight_s=preflight_s)
+    now = time.monotonic()
+    return dataclasses.replace(
+        choices,
+        notes=[*choices.notes, *notes],
+        warnings=warnings,
+        preflight_s=now - begun,
+        checking_s=now - early.built_at,
+        early_data_s=early.data_s,
+    )
 
 
 def _checkpoint_bytes(facts: Facts) -> int:

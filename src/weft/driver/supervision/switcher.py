@@ -145,8 +145,8 @@ class Switcher:
         if self._begun_at is not None:
             first_step_s = ticks.values["compute_s"] + ticks.values["wait_s"] + ticks.values["exchange_s"]
             self._restart_s = self._stop_s + max(0.0, time.monotonic() - self._begun_at - first_step_s)
-            if not self._requested_at:  # the first workers have loaded the task during the preflight
-                self._restart_s = max(self._restart_s, self.session.setup_s)
+            if not self._requested_at:
+                self._restart_s += self._choices.early_data_s
             self._begun_at = None
 
     @property

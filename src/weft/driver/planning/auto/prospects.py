@@ -163,8 +163,9 @@ class Replanning:
         """
         moving_s = state_bytes / (self.conditions.bytes_per_s or STATE_BYTES_PER_S)
         options = list(self._in_same_layout(restart_s, moving_s))
+        preflight_s = restart_s + self.current.checking_s  # it starts like a worker
         for name, step_s in self._other_layouts(others):
-            options.append(Option(name, "layout", step_s, restart_s + moving_s + self.current.preflight_s))
+            options.append(Option(name, "layout", step_s, restart_s + moving_s + preflight_s))
         return Prospects(self.step_s, options)
 
     def _in_same_layout(self, restart_s: float, moving_s: float) -> Iterator[Option]:

@@ -74,7 +74,7 @@ def choose_layout(
 
     Args:
         inspect: Runs the preflight for a config, like ``inspect_and_choose``.
-        only_plan: Whether no training follows. Nothing is timed then.
+        only_plan: Whether no training follows. No schedule is timed then.
 
     Raises:
         ConfigError: If no layout qualifies.
