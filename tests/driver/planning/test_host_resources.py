@@ -27,7 +27,7 @@ def facts_with(*workers, **changes):
 
 
 def config_of(pattern="allreduce", **settings):
-    return make_config("digits", pattern, "local", {}, {}, 2, 32, partition="shuffle", **settings)
+    return make_config("digits", pattern, "local", {}, {}, 32, 2, partition="shuffle", **settings)
 
 
 def test_speeds_within_a_quarter_count_as_equal():

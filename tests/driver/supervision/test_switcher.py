@@ -10,6 +10,7 @@ from tests.support.machines.measured_steps import forced_switch, measured_steps
 from tests.support.machines.pretended_machines import EXAMPLE_S, pretended_machines
 from tests.support.patterns.split import Stacked
 from tests.support.reference import distance, train_reference
+from tests.support.tiers import rest_full
 
 import weft
 from weft.clusters.agents.session import LocalSession
@@ -75,7 +76,7 @@ def is_target(name):
     return named(name) if name == "stages" else lambda option: option.name == name
 
 
-@pytest.mark.parametrize(("name", "machines", "speeds", "arguments"), CANDIDATES)
+@pytest.mark.parametrize(("name", "machines", "speeds", "arguments"), rest_full(CANDIDATES))
 def test_a_switch_loses_no_step_and_equals_a_plain_loop(tmp_path, name, machines, speeds, arguments):
     with pretended_machines(**machines), forced_switch(5, is_target(name), speeds):
         result = run(tmp_path, **arguments)
@@ -89,7 +90,7 @@ def test_a_switch_loses_no_step_and_equals_a_plain_loop(tmp_path, name, machines
     assert_equals_plain_loop(tmp_path)
 
 
-@pytest.mark.parametrize(("name", "machines", "speeds", "arguments"), CANDIDATES)
+@pytest.mark.parametrize(("name", "machines", "speeds", "arguments"), rest_full(CANDIDATES))
 def test_a_kill_just_after_a_switch_keeps_the_new_plan(tmp_path, name, machines, speeds, arguments):
     with pretended_machines(**machines), forced_switch(5, is_target(name), speeds):
         result = run(tmp_path, faults=[kill(rank=0, step=7)], restarts=1, **arguments)
@@ -98,6 +99,7 @@ def test_a_kill_just_after_a_switch_keeps_the_new_plan(tmp_path, name, machines,
     assert_equals_plain_loop(tmp_path)
 
 
+@pytest.mark.full
 def test_a_kill_while_the_workers_stop_for_a_switch_is_an_ordinary_failure(tmp_path):
     ask = Switcher._ask
 
@@ -112,6 +114,7 @@ def test_a_kill_while_the_workers_stop_for_a_switch_is_an_ordinary_failure(tmp_p
 
 
 @pytest.mark.parametrize("kind", ["preflight", "worker"])
+@pytest.mark.full
 def test_a_kill_between_the_two_layouts_loses_nothing(tmp_path, kind):
     start = LocalSession.start
     killed = []
@@ -133,6 +136,7 @@ def test_a_kill_between_the_two_layouts_loses_nothing(tmp_path, kind):
     assert_equals_plain_loop(tmp_path)
 
 
+@pytest.mark.full
 def test_a_resume_continues_with_the_new_layout(tmp_path):
     with pretended_machines(), forced_switch(5, named("pipeline")), pytest.raises(MemberFailed):
         run(tmp_path, steps=30, faults=[raise_error(rank=1, step=28)], save_every=25)
@@ -168,6 +172,7 @@ def test_a_host_that_slows_down_gets_smaller_batches(tmp_path):
 
 
 @pytest.mark.parametrize(("settings", "expected"), [({"balance": "none"}, "pipeline"), ({"restarts": 0}, "allreduce")])
+@pytest.mark.full
 def test_the_users_settings_stay(tmp_path, settings, expected):
     with pretended_machines(), measured_steps(lambda step: [1.0, 0.5]):
         result = run(tmp_path, steps=20, **settings)
@@ -175,6 +180,7 @@ def test_the_users_settings_stay(tmp_path, settings, expected):
     assert (result.layout["name"] == "allreduce") == (expected == "allreduce")
 
 
+@pytest.mark.full
 def test_stages_follow_a_host_that_slows_down_and_recovers(tmp_path):
     with pretended_machines(bytes_per_s=SLOW), measured_steps(lambda step: [1.0, 0.4 if 3 < step < 30 else 1.0]):
         result = run(tmp_path, steps=60)
@@ -184,6 +190,7 @@ def test_stages_follow_a_host_that_slows_down_and_recovers(tmp_path):
     assert_equals_plain_loop(tmp_path, steps=60)
 
 
+@pytest.mark.full
 def test_a_link_that_drops_leads_to_a_pipeline(tmp_path):
     dropped = []
 
@@ -214,6 +221,7 @@ def test_a_switch_that_fails_is_undone_and_not_counted(tmp_path):
     assert_equals_plain_loop(tmp_path)
 
 
+@pytest.mark.full
 def test_a_switch_that_turns_out_slower_is_undone_and_not_tried_again(tmp_path):
     def slowdown_of(layout, step):
         return 10.0 if layout != "allreduce" else 1.0
@@ -279,6 +287,7 @@ class Warming(Stacked):
 @pytest.mark.parametrize(
     ("name", "machines"), [("pipeline", {}), ("allreduce", {"bytes_per_s": SLOW})], ids=["whole", "split"]
 )
+@pytest.mark.full
 def test_declared_state_survives_a_switch(tmp_path, name, machines):
     with pretended_machines(**machines), forced_switch(5, is_target(name)):
         assert targets(run(tmp_path / "auto", Warming())) == [name]

@@ -16,10 +16,10 @@ from typing import Any
 
 from weft.comm.link import WORLD
 from weft.config import COMMON_PART, part_of
-from weft.engine.attributes.unrestored_state import why_restart_loses_state
 from weft.engine.checks.witness import recording_witness, verify_witness
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.optimizers.metric_schedule import step_on_scores
+from weft.engine.state.unrestored_state import why_restart_loses_state
 from weft.engine.step.exchange import Exchange
 from weft.engine.step.memory_meter import MemoryMeter
 from weft.engine.step.traffic_meter import Meter

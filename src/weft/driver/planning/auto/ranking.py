@@ -10,11 +10,11 @@ from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.fitting.situation import why_coupled
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
-from weft.job.layouts import ALLREDUCE
+from weft.job.layouts import ALLREDUCE, ONE_HOST
 from weft.utils.manual_pages import first_sentences
 from weft.verification import Check, short_reason
 
-MARGIN = 1.1  # the factor by which another layout must beat allreduce
+MARGIN = 1.1  # the factor by which a layout that splits the model or leaves out some hosts must win
 
 
 class Forecast(NamedTuple):
@@ -44,7 +44,7 @@ def ranked(forecasts: Mapping[str, Forecast]) -> list[str]:
 
     def score(name: str) -> tuple[bool, float]:
         forecast = forecasts[name]
-        return not forecast.fits, forecast.job_s * (1 if name == ALLREDUCE else MARGIN)
+        return not forecast.fits, forecast.job_s * (1 if name in (ALLREDUCE, ONE_HOST) else MARGIN)
 
     return sorted(forecasts, key=score)
 
