@@ -1,23 +1,40 @@
 """How well `--pattern auto` chooses: its layout and its predicted step time, against the measured time of each layout.
 
-    python bench/auto.py [--quick] [--only CASE ...] [--fresh] [--save]
+    python bench/auto.py [--quick] [--only CASE ...] [--auto-only] [--keep FOLDER] [--fresh] [--save]
 
-The eight cases were fixed beforehand, and nothing was tuned on them. Hosts are rate-limited network namespaces with one
-worker and one core each, which needs Linux and root. Each run is planned for the case's number of steps, and is timed
-for ten seconds after its fourth, without saves. "paced" simulates its computing (see scaling.py), and its hosts share
-the cores. "too large" limits the memory of each process with `ulimit -d`, so that a whole replica does not fit.
+The eight cases with equal hosts were fixed beforehand, and nothing was tuned on them. Hosts are rate-limited network
+namespaces with one worker and one core each, which needs Linux and root. Each run is planned for the case's number of
+steps, and is timed for ten seconds after its fourth, without saves. "paced" simulates its computing (see scaling.py),
+and its hosts share the cores. "too large" limits the memory of each process with `ulimit -d`, so that a whole replica
+does not fit.
 
 Each layout that `auto` has not chosen runs once, by the flags that name it, even if `auto` has dropped it. One that fails
 has no time. "sharded" runs only if reshard=false fails, because it sends more. The best layout is the one with the
 shortest step. All layouts give the same model in these cases.
 
-Finished measurements are cached in runs/auto. The last line is a JSON object by case.
+Six more cases have unequal hosts (unequal.py). The first four simulate their computing, with 3.2 s per step on one host.
+    slow host: Four hosts at 2 Gbit/s. The last is three times as slow.
+    slow host, slow link: Two hosts at 30 Mbit/s. The second is three times as slow.
+    host recovers: Four hosts at 2 Gbit/s. The last becomes three times as slow, and later recovers.
+    link drops: Four hosts at 500 Mbit/s. The link of the last drops to 50 Mbit/s.
+    unequal memory: A Llama that fits neither on the first host nor in equal parts, with a `ulimit -d` for each host.
+    throttled core: A small Llama on two hosts. The second shares its core with two busy loops.
+
+Each of these runs is planned for 1,000 steps, and is killed after its last phase. A phase is a stretch with fixed
+conditions, and its steady step is the median of its last five. DDP, the first host alone and the named layouts that
+could win each run separately under the conditions of a phase. The best step is the shortest of Weft's among those, so
+it is a measurement and not a bound. `auto` counts as within 15% of it once every later median of five steps is. The
+mean step of a phase includes the pauses for switches.
+
+Finished measurements are cached in runs/auto. With --only, --save replaces those cases in the saved result, and keeps
+the others. The last line is a JSON object by case.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import signal
 import statistics
 import sys
 import tempfile
@@ -26,7 +43,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from harness import PEERS, Cache, machine, save
+import unequal
+from harness import PEERS, RESULTS, Cache, machine, save
 from on_hosts import read_weft, start_weft
 from scaling import time_steps
 from time_to_accuracy import fill_caches
@@ -65,6 +83,8 @@ CASES = {
     "too large": Case(f"{PEERS}/llama_task.py -t width=1024 --batch 4", 600, "1gbit", memory_limit=2_000_000_000),
     "paced": Case(f"{PEERS}/paced_task.py --batch 64", 600, "100mbit", hosts=4, is_paced=True),
 }
+ALL_CASES = (*CASES, *unequal.CASES)
+QUICK_CASES = ("tiny", "link drops")
 
 
 def measure(case: Case, flags: str, count: int) -> dict[str, Any]:
@@ -107,6 +127,8 @@ def judge(name: str, cache: Cache) -> dict[str, Any]:
 
 
 def describe(name: str, row: dict[str, Any]) -> list[str]:
+    if name in unequal.CASES:
+        return unequal.describe(name, row)
     times = ", ".join(
         f"{layout} {f'{seconds:.3g} s' if seconds else 'failed'}" for layout, seconds in row["step_s"].items()
     )
@@ -117,34 +139,82 @@ def describe(name: str, row: dict[str, Any]) -> list[str]:
     ]
 
 
-def main() -> None:
+def summarize(figures: dict[str, Any]) -> list[str]:
+    errors = [abs(row["error"]) for name, row in figures.items() if name in CASES]
+    lines = [f"Median error of the predicted step: {statistics.median(errors):.0%}"] if errors else []
+    return lines + unequal.table({name: row for name, row in figures.items() if name in unequal.CASES})
+
+
+def headline(name: str, row: dict[str, Any]) -> dict[str, Any]:
+    if name in CASES:
+        return {key: row[key] for key in ("chosen", "best", "error")}
+    keys = ("step_s", "behind_best", "steps_until_near", "over_one_host")
+    return {"chosen": row["last_layout"]} | {key: [phase[key] for phase in row["phases"]] for key in keys}
+
+
+def origin(date: str, where: dict[str, Any]) -> str:
+    return f"{date}, commit {where['commit']}, {where['cpu']}"
+
+
+def merged(saved: dict[str, Any], figures: dict[str, Any]) -> dict[str, Any]:
+    """Add the other cases of a saved result to ``figures``. Each keeps a note of when and where it was measured."""
+    rows = {
+        name: {"origin": origin(saved["date"], saved["machine"])} | saved[name] for name in ALL_CASES if name in saved
+    }
+    rows |= figures
+    return {name: rows[name] for name in ALL_CASES if name in rows}
+
+
+def save_merged(where: dict[str, Any], figures: dict[str, Any]) -> None:
+    path = RESULTS / "auto.json"
+    figures = merged(json.loads(path.read_text()) if path.exists() else {}, figures)
+    lines = []
+    for name, row in figures.items():
+        lines += describe(name, row)
+        if "origin" in row:
+            lines.append(f"    from an earlier run: {row['origin']}")
+    save("auto", where, lines + summarize(figures), figures)
+
+
+def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--quick", action="store_true", help="smoke test: the tiny model")
-    parser.add_argument("--only", nargs="+", choices=CASES, metavar="CASE", help=f"of: {'; '.join(CASES)}")
+    parser.add_argument("--quick", action="store_true", help="smoke test: the tiny model, and a link that drops")
+    parser.add_argument("--only", nargs="+", choices=ALL_CASES, metavar="CASE", help=f"of: {'; '.join(ALL_CASES)}")
+    parser.add_argument("--auto-only", action="store_true", help="on unequal hosts, run only `auto`, without the cache")
+    parser.add_argument("--keep", type=Path, metavar="FOLDER", help="keep the runs on unequal hosts in this folder")
     parser.add_argument("--fresh", action="store_true", help="discard the measurements cached in runs/auto")
     parser.add_argument("--save", action="store_true", help="write bench/results/auto.json and .md")
     args = parser.parse_args()
-    if args.save and (args.quick or args.only):
-        parser.error("--save needs all cases. Leave out --quick and --only.")
+    args.is_partial = args.quick or args.auto_only
+    if args.save and args.is_partial:
+        parser.error("--save needs complete cases. Leave out --quick and --auto-only.")
+    args.only = args.only or (QUICK_CASES if args.quick else ALL_CASES)
+    return args
+
+
+def main() -> None:
+    args = parse_arguments()
     if reason := why_not():
         raise SystemExit(f"This benchmark cannot run here: {reason}.")
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the hosts' processes are killed
     where = machine()
-    fill_caches("fashion_tasks.FineTune", "job_tasks.Lora")
+    needs_models = any(name in CASES for name in args.only)
+    fill_caches(*(("fashion_tasks.FineTune", "job_tasks.Lora") if needs_models else ()))
 
-    lines: list[str] = []
-    cache = Cache("auto", print, args.fresh, enabled=not args.quick)
+    cache = Cache("auto", print, args.fresh, enabled=not args.is_partial)
+    runner = unequal.Runner(cache, args.keep)
     figures = {}
-    for name in args.only or (["tiny"] if args.quick else CASES):
-        figures[name] = judge(name, cache)
-        lines += describe(name, figures[name])
+    for name in args.only:
+        if name in CASES:
+            figures[name] = judge(name, cache)
+        else:
+            figures[name] = unequal.judge(name, runner, has_references=not args.is_partial, is_quick=args.quick)
         print(*describe(name, figures[name]), sep="\n", flush=True)
-    lines.append(
-        f"Median error of the predicted step: {statistics.median(abs(each['error']) for each in figures.values()):.0%}"
-    )
-    print(lines[-1])
+    for line in summarize(figures):
+        print(line)
     if args.save:
-        save("auto", where, lines, figures)
-    print(json.dumps({name: {key: row[key] for key in ("chosen", "best", "error")} for name, row in figures.items()}))
+        save_merged(where, figures)
+    print(json.dumps({name: headline(name, row) for name, row in figures.items()}))
 
 
 if __name__ == "__main__":

@@ -63,15 +63,18 @@ def start_torchrun(
     per_host: int = 1,
     memory_limit: int = 0,
     is_pinned: bool = False,
+    prefixes: Sequence[Sequence[str]] = (),
 ) -> Iterator[subprocess.Popen[bytes]]:
     """Start ``per_host`` workers on each host. Nothing starts until the result is iterated.
 
-    With ``is_pinned``, each host has one core of its own, and cannot borrow those of the others.
+    With ``is_pinned``, each host has one core of its own, and cannot borrow those of the others. ``prefixes`` has a
+    command for each host, such as ``env NAME=VALUE``, that runs its launcher.
     """
     cores = sorted(os.sched_getaffinity(0))
     for rank, host in enumerate(members):
         limit = ["prlimit", f"--data={memory_limit}"] if memory_limit else []
         limit += ["taskset", "--cpu-list", str(cores[rank])] if is_pinned else []
+        limit += prefixes[rank] if prefixes else []
         launcher = [python, "-m", "torch.distributed.run", "--nnodes", str(len(members)), "--node-rank", str(rank)]
         launcher += ["--master-addr", members[0].address, "--master-port", str(PORT)]
         launcher += ["--nproc-per-node", str(per_host), "--rdzv-id", "slowlink"]
@@ -82,11 +85,18 @@ def start_torchrun(
 
 
 def start_weft(
-    arguments: Sequence[str], members: Sequence[Host], folder: Path, memory_limit: int = 0, is_pinned: bool = False
+    arguments: Sequence[str],
+    members: Sequence[Host],
+    folder: Path,
+    memory_limit: int = 0,
+    is_pinned: bool = False,
+    prefixes: Sequence[Sequence[str]] = (),
 ) -> Iterator[subprocess.Popen[bytes]]:
     security = [] if "--key" in arguments else ["--insecure"]
     command = ["-m", "weft", *arguments, *security, "--run-dir", str(folder / "run")]
-    return start_torchrun(sys.executable, command, members, folder, memory_limit=memory_limit, is_pinned=is_pinned)
+    return start_torchrun(
+        sys.executable, command, members, folder, memory_limit=memory_limit, is_pinned=is_pinned, prefixes=prefixes
+    )
 
 
 def follow(

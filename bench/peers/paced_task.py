@@ -5,12 +5,15 @@ blocks with two residual branches each, and one batch's activations between two 
 the parameters. For BERT-base with 64 sequences of 128 tokens, that is a fourteenth.
 
 The wait is proportional to the number of examples, so small micro-batches cost no more per example than large ones.
+If the variable PACED_SLOWDOWN_FILE names a file, each wait is multiplied by the number that the file holds at that time.
 """
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -29,6 +32,13 @@ PARAMETER_BYTES = 4 * BLOCKS * BRANCHES * 2 * TOKENS * WIDTH * HIDDEN
 
 HIDDEN_UNIT_S = STEP_S / (BLOCKS * BRANCHES * BATCH * HIDDEN)
 MAX_OVERSLEPT_S = 0.005
+SLOWDOWN_FILE = "PACED_SLOWDOWN_FILE"
+
+
+def slowdown() -> float:
+    """Return how many times as long this host takes. A cached value would be state that a restart loses."""
+    path = os.environ.get(SLOWDOWN_FILE)
+    return float(Path(path).read_text()) if path else 1.0
 
 
 def local_numel(tensor: Tensor) -> int:
@@ -43,8 +53,8 @@ class Clock:
 
     @classmethod
     def sleep(cls, seconds: float) -> None:
-        until = time.perf_counter() + seconds - cls.overslept_s
-        time.sleep(max(0.0, seconds - cls.overslept_s))
+        until = time.perf_counter() + slowdown() * seconds - cls.overslept_s
+        time.sleep(max(0.0, until - time.perf_counter()))
         cls.overslept_s = min(MAX_OVERSLEPT_S, time.perf_counter() - until)
 
 
