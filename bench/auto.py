@@ -148,8 +148,8 @@ def summarize(figures: dict[str, Any]) -> list[str]:
 def headline(name: str, row: dict[str, Any]) -> dict[str, Any]:
     if name in CASES:
         return {key: row[key] for key in ("chosen", "best", "error")}
-    keys = ("step_s", "behind_best", "steps_until_near", "over_one_host")
-    return {"chosen": row["last_layout"]} | {key: [phase[key] for phase in row["phases"]] for key in keys}
+    keys = ("layout", "step_s", "behind_best", "steps_until_near", "over_one_host")
+    return {key: [phase[key] for phase in row["phases"]] for key in keys}
 
 
 def origin(date: str, where: dict[str, Any]) -> str:

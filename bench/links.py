@@ -55,6 +55,7 @@ def network(count: int) -> Iterator[Network]:
             address = f"{host.address}/{NETWORK.prefixlen}"
             _run(host, "ip link set lo up", f"ip address add {address} dev eth0", "ip link set eth0 up")
             members.append(host)
+        stack.callback(members[0]._end)  # first, or its launcher would react to the loss of the others
         yield Network(bridge, members)
 
 

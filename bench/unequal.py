@@ -61,7 +61,7 @@ LLAMA = Job("llama_task", "Llama", batch=16, options={"width": 192})
 FAST = Machine("2gbit")
 ONE_SLOW = Period("one slow host", last_differs(4, FAST, slowdown=3), (BALANCED, PIPELINE))
 EQUAL = Period("equal hosts", (FAST,) * 4, (ALLREDUCE,))
-UNEQUAL_MEMORY = (FAST._replace(memory_limit=2_000_000_000), FAST._replace(memory_limit=1_100_000_000))
+UNEQUAL_MEMORY = (FAST._replace(memory_limit=2_000_000_000), FAST._replace(memory_limit=1_200_000_000))
 
 CASES = {
     "slow host": Case(PACED, (ONE_SLOW,)),
@@ -76,7 +76,7 @@ CASES = {
             Period("one at 50 Mbit/s", last_differs(4, Machine("500mbit"), rate="50mbit"), (PIPELINE, THREE_HOSTS)),
         ),
     ),
-    "unequal memory": Case(LARGE_LLAMA, (Period("2 GB and 1.1 GB", UNEQUAL_MEMORY, (PIPELINE, SHARDED), steps=10),)),
+    "unequal memory": Case(LARGE_LLAMA, (Period("2 GB and 1.2 GB", UNEQUAL_MEMORY, (PIPELINE, SHARDED), steps=10),)),
     "throttled core": Case(LLAMA, (Period("one slow host", last_differs(2, FAST, slowdown=3), (BALANCED, PIPELINE)),)),
 }
 
@@ -187,7 +187,8 @@ def describe(name: str, row: dict[str, Any]) -> list[str]:
     lines += [f"    step {step}: {text}" for step, text in sorted(changes)]
     for phase in row["phases"]:
         steps = f"steps {phase['after_step'] + 1} to {phase['after_step'] + len(phase['seconds'])}"
-        lines.append(f"    {phase['name']}, {steps}: steady {phase['step_s']:.2f} s, mean {phase['mean_s']:.2f} s")
+        times = f"steady {phase['step_s']:.2f} s, mean {phase['mean_s']:.2f} s"
+        lines.append(f"    {phase['name']}, {steps}: {phase['layout']}, {times}")
         if phase["best"]:
             steps = phase["steps_until_near"]
             near = f"never within {NEAR - 1:.0%}" if steps is None else f"within {NEAR - 1:.0%} after {steps} steps"
@@ -205,11 +206,9 @@ def table(rows: dict[str, dict[str, Any]]) -> list[str]:
         for phase in row["phases"]:
             if not (references := phase["references_s"]):
                 continue
-            end = phase["after_step"] + len(phase["seconds"])
-            layouts = [row["first_layout"], *(each["to"] for each in row["switches"] if each["step"] < end)]
             cells = [
                 name.capitalize() + (f": {phase['name']}" if len(row["phases"]) > 1 else ""),
-                layouts[-1],
+                phase["layout"],
                 time_text(phase["step_s"]),
                 f"{phase['best']}, {time_text(references[phase['best']])}" if phase["best"] else "None",
                 "Never" if phase["steps_until_near"] is None else str(phase["steps_until_near"]),

@@ -24,7 +24,7 @@ DDP = "DDP"
 PLANNED_STEPS = 1000  # `auto` switches only if enough of the run remains
 STEADY_STEPS = 5  # the last ones of a phase
 MAX_EXTRA_STEPS = 15  # by which a late change of the layout extends a phase
-POLL_S, SILENCE_S, TIMEOUT_S = 0.1, 180, 600
+POLL_S, SILENCE_S, TIMEOUT_S = 0.1, 240, 600
 
 
 class Job(NamedTuple):
@@ -50,6 +50,13 @@ class Machine(NamedTuple):
 class Phase(NamedTuple):
     machines: tuple[Machine, ...]
     steps: int
+
+
+class Boundary(NamedTuple):
+    """The first step of a run, or the last one of a phase, with the layout that `auto` had then."""
+
+    step: int
+    layout: str
 
 
 class RunFailed(Exception):
@@ -116,17 +123,21 @@ def measure(job: Job, flags: str, phases: Sequence[Phase], folder: Path) -> dict
         launched = time.time()
         processes = launch(job, flags, conditions)
         try:
-            ends = follow(phases, conditions, processes, read)
+            boundaries = follow(phases, conditions, processes, read)
         except RunFailed as failure:
             return {"failed": str(failure)}
-        marks = read(folder)
+        marks, changes = read(folder), changes_of(folder)
 
     seconds = step_seconds(marks)
     by_phase = [
-        {"after_step": begin, "seconds": [seconds[step] for step in range(begin + 1, end + 1)]}
-        for begin, end in pairwise([marks[0][0], *ends])
+        {
+            "after_step": begin.step,
+            "layout": end.layout,
+            "seconds": [seconds[step] for step in range(begin.step + 1, end.step + 1)],
+        }
+        for begin, end in pairwise(boundaries)
     ]
-    return {"first_step_s": marks[0][1] - launched, "phases": by_phase} | layouts_of(folder)
+    return {"first_step_s": marks[0][1] - launched, "first_layout": boundaries[0].layout, "phases": by_phase} | changes
 
 
 def launch(job: Job, flags: str, conditions: Conditions) -> list[Popen[bytes]]:
@@ -150,8 +161,8 @@ def launch(job: Job, flags: str, conditions: Conditions) -> list[Popen[bytes]]:
 
 def follow(
     phases: Sequence[Phase], conditions: Conditions, processes: Sequence[Popen[bytes]], read: Callable[[Path], Any]
-) -> list[int]:
-    """Begin each phase when the previous one has had its steps, and return the step at which each has ended."""
+) -> list[Boundary]:
+    """Begin each phase when the previous one has had its steps."""
     folder = conditions.folder
     deadline = time.time() + TIMEOUT_S
 
@@ -169,15 +180,15 @@ def follow(
                 raise RunFailed(f"The run timed out after step {step}.")
             time.sleep(POLL_S)
 
-    ends = [wait_for(1)]
+    boundaries = [Boundary(wait_for(1), layout_of(folder))]
     for phase in phases:
         conditions.apply(phase.machines)
-        step = wait_for(ends[-1] + phase.steps)
+        step = wait_for(boundaries[-1].step + phase.steps)
         latest = step + MAX_EXTRA_STEPS
         while step < (steady_at := min(latest, last_change(folder) + 1 + STEADY_STEPS)):
             step = wait_for(steady_at)
-        ends.append(step)
-    return ends[1:]
+        boundaries.append(Boundary(step, layout_of(folder)))
+    return boundaries
 
 
 def step_seconds(marks: Sequence[tuple[int, float, Any]]) -> dict[int, float]:
@@ -208,10 +219,8 @@ def last_change(folder: Path) -> int:
     return max((change["step"] for changes in changes_of(folder).values() for change in changes), default=0)
 
 
-def layouts_of(folder: Path) -> dict[str, Any]:
+def layout_of(folder: Path) -> str:
+    """Return the current layout of `auto`, or "" for another contender."""
     path = folder / "run" / "config.json"
     auto = json.loads(path.read_text()).get("auto") if path.exists() else None
-    if not auto:
-        return {}
-    decision = json.loads((folder / "run" / "plan.json").read_text())["decision"]
-    return {"first_layout": decision["layouts"][0]["name"], "last_layout": auto["name"]} | changes_of(folder)
+    return auto["name"] if auto else ""

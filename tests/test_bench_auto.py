@@ -42,7 +42,8 @@ def test_saving_one_case_keeps_the_others(auto: ModuleType, monkeypatch: pytest.
         monkeypatch.setattr(f"{module}.RESULTS", tmp_path)
     seconds = [6.0] * 3 + [2.0] * 5
     references = {"DDP": 1.0, "first host alone": None, "pipeline": 2.5, "sharded": 3.0}
-    phase = {"name": "small", "after_step": 1, "seconds": seconds} | auto.unequal.compare(seconds, references)
+    phase = {"name": "small", "layout": "pipeline", "after_step": 1, "seconds": seconds}
+    phase |= auto.unequal.compare(seconds, references)
     switches = [{"step": 3, "to": "pipeline"}]
     row = {"first_layout": "sharded", "first_step_s": 9.0, "switches": switches, "balances": [], "phases": [phase]}
 
