@@ -61,7 +61,7 @@ LLAMA = Job("llama_task", "Llama", batch=16, options={"width": 192})
 FAST = Machine("2gbit")
 ONE_SLOW = Period("one slow host", last_differs(4, FAST, slowdown=3), (BALANCED, PIPELINE))
 EQUAL = Period("equal hosts", (FAST,) * 4, (ALLREDUCE,))
-UNEQUAL_MEMORY = (FAST._replace(memory_limit=2_000_000_000), FAST._replace(memory_limit=1_200_000_000))
+UNEQUAL_MEMORY = (FAST._replace(memory_limit=2_000_000_000), FAST._replace(memory_limit=1_250_000_000))
 
 CASES = {
     "slow host": Case(PACED, (ONE_SLOW,)),
@@ -76,7 +76,7 @@ CASES = {
             Period("one at 50 Mbit/s", last_differs(4, Machine("500mbit"), rate="50mbit"), (PIPELINE, THREE_HOSTS)),
         ),
     ),
-    "unequal memory": Case(LARGE_LLAMA, (Period("2 GB and 1.2 GB", UNEQUAL_MEMORY, (PIPELINE, SHARDED), steps=10),)),
+    "unequal memory": Case(LARGE_LLAMA, (Period("2 GB and 1.25 GB", UNEQUAL_MEMORY, (PIPELINE, SHARDED), steps=10),)),
     "throttled core": Case(LLAMA, (Period("one slow host", last_differs(2, FAST, slowdown=3), (BALANCED, PIPELINE)),)),
 }
 
