@@ -88,7 +88,7 @@ QUICK_CASES = ("tiny", "link drops")
 
 
 def measure(case: Case, flags: str, count: int) -> dict[str, Any]:
-    """Return the step time on ``count`` hosts, and the decision of `auto`. The result is empty if the run fails."""
+    """Return the step time on ``count`` hosts, and the layout of `auto`. The result is empty if the run fails."""
     arguments = ["run", *case.task.split(), *flags.split(), f"--steps={case.steps}", "--device=cpu"]
     arguments.append("--save-every=0")  # the timed steps would coincide with the copy of the first snapshot
     with tempfile.TemporaryDirectory(prefix="weft-bench-") as name, chdir(name), hosts(count, case.rate) as members:
@@ -99,7 +99,7 @@ def measure(case: Case, flags: str, count: int) -> dict[str, Any]:
         except SystemExit as failure:
             print(str(failure)[-500:], file=sys.stderr)
             return {}
-        return {"step_s": result["step_s"], "decision": json.loads((folder / "run/plan.json").read_text())["decision"]}
+        return {"step_s": result["step_s"], "layout": json.loads((folder / "run/config.json").read_text()).get("auto")}
 
 
 def judge(name: str, cache: Cache) -> dict[str, Any]:
@@ -107,7 +107,7 @@ def judge(name: str, cache: Cache) -> dict[str, Any]:
     auto = cache(f"{name} auto", partial(measure, case, "-p auto", case.hosts))
     if not auto:
         raise SystemExit(f"--pattern auto failed in the case {name!r}.")
-    chosen = auto["decision"]["layouts"][0]
+    chosen = auto["layout"]
     steps = {chosen["name"]: auto["step_s"]}
     for layout, flags in LAYOUTS.items():
         if layout in steps or (layout == "sharded" and steps[GATHERED_ONCE]):

@@ -478,6 +478,7 @@ class SwitchingPayload(TypedDict):
     """The workers answer the launcher's request for a switch. The launcher does not log this event."""
 
     refusal: str  # why they continue, or "" if they have saved and will exit
+    why_same_layout: str  # why only the batch sizes or the stages may change, or ""
 
 
 class SwitchedPayload(TypedDict):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
@@ -164,6 +164,13 @@ class StepReport:
             pass  # the optimizer has no scalar rate, like Adafactor with lr=None
 
 
+class Objection(NamedTuple):
+    """Why the state of the workers rules out any switch, or one to another layout. Both are empty if it does not."""
+
+    to_restart: str = ""
+    to_layout: str = ""
+
+
 class StepAbandoned(Exception):
     """Raised inside a pass that the worker must drop. A check lets it through."""
 
@@ -212,7 +219,7 @@ class SafePoint:
     must_save: bool = False
     on_end: Callable[[], None] | None = None
     snapshot: bool = False  # all processes agreed to take an adaptive save
-    #: Set if all processes have seen a request for a switch. It is a collective that returns why they refuse, or "".
-    switch: Callable[[], str] | None = None
+    #: Set if all processes have seen a request for a switch. Calling it is a collective.
+    switch: Callable[[], Objection] | None = None
     why_ended: str = ""  # why the role ended before the last step, if it did
     witness: Callable[[], AbstractContextManager[None]] = nullcontext

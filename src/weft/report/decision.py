@@ -44,6 +44,7 @@ def describe_layout(layout: Mapping[str, Any]) -> str:
     times = ", ".join(f"{format_seconds(value)} {kind}" for kind, value in seconds.items() if value)
     parts = [layout["name"], times and f"per step {times}"]
     if switches := layout.get("switches"):
-        steps = ", ".join(str(each["step"]) for each in switches)
-        parts.append(f"switched after step {steps}, so the model is equivalent to an undisturbed run but not bit-equal")
+        steps = "step" if len(switches) == 1 else "steps"
+        numbers = ", ".join(str(each["step"]) for each in switches)
+        parts.append(f"switched after {steps} {numbers}, so the model is equivalent but not bit-equal")
     return " · ".join(filter(None, parts))

@@ -106,13 +106,13 @@ class SafePointHandler:
             return False
         self.reporter.handle.is_switch_requested = False
         self.reporter.flush()
-        refusal = point.switch()
+        refusal, why_same_layout = point.switch()
         if not refusal:
             with self._span("save"):
                 is_saved = self.saver.save_for_switch(point, self.link, self.board.scores)
             refusal = "" if is_saved else "its state could not be saved."
         if self.reporter.leads:
-            self.reporter.send("switching", refusal=refusal)
+            self.reporter.send("switching", refusal=refusal, why_same_layout=why_same_layout)
         if refusal:
             return False
         with point.witness():

@@ -1,6 +1,7 @@
 """A run with ``--pattern auto`` switches when its measured steps say so, and still gives the model of a plain loop."""
 
 import json
+import random
 import signal
 from unittest import mock
 
@@ -10,7 +11,6 @@ from tests.support.machines.measured_steps import forced_switch, measured_steps
 from tests.support.machines.pretended_machines import EXAMPLE_S, pretended_machines
 from tests.support.patterns.split import Stacked
 from tests.support.reference import distance, train_reference
-from tests.support.tiers import rest_full
 
 import weft
 from weft.clusters.agents.session import LocalSession
@@ -55,12 +55,12 @@ def named(name):
     return lambda option: option.name.startswith(name)
 
 
-def case(name, machines=None, speeds=None, **arguments):
-    return pytest.param(name, machines or {}, speeds, arguments, id=name)
+def case(name, machines=None, speeds=None, marks=(), **arguments):
+    return pytest.param(name, machines or {}, speeds, arguments, id=name, marks=marks)
 
 
 CANDIDATES = [
-    case("pipeline"),
+    case("pipeline", marks=pytest.mark.ci),
     case(BALANCED, speeds=[1, 0.3]),
     case("stages", {"bytes_per_s": SLOW}, speeds=[1, 0.3]),
     case("allreduce on one host", link="tcp"),
@@ -76,7 +76,7 @@ def is_target(name):
     return named(name) if name == "stages" else lambda option: option.name == name
 
 
-@pytest.mark.parametrize(("name", "machines", "speeds", "arguments"), rest_full(CANDIDATES))
+@pytest.mark.parametrize(("name", "machines", "speeds", "arguments"), CANDIDATES)
 def test_a_switch_loses_no_step_and_equals_a_plain_loop(tmp_path, name, machines, speeds, arguments):
     with pretended_machines(**machines), forced_switch(5, is_target(name), speeds):
         result = run(tmp_path, **arguments)
@@ -90,7 +90,7 @@ def test_a_switch_loses_no_step_and_equals_a_plain_loop(tmp_path, name, machines
     assert_equals_plain_loop(tmp_path)
 
 
-@pytest.mark.parametrize(("name", "machines", "speeds", "arguments"), rest_full(CANDIDATES))
+@pytest.mark.parametrize(("name", "machines", "speeds", "arguments"), CANDIDATES)
 def test_a_kill_just_after_a_switch_keeps_the_new_plan(tmp_path, name, machines, speeds, arguments):
     with pretended_machines(**machines), forced_switch(5, is_target(name), speeds):
         result = run(tmp_path, faults=[kill(rank=0, step=7)], restarts=1, **arguments)
@@ -99,7 +99,6 @@ def test_a_kill_just_after_a_switch_keeps_the_new_plan(tmp_path, name, machines,
     assert_equals_plain_loop(tmp_path)
 
 
-@pytest.mark.full
 def test_a_kill_while_the_workers_stop_for_a_switch_is_an_ordinary_failure(tmp_path):
     ask = Switcher._ask
 
@@ -114,7 +113,6 @@ def test_a_kill_while_the_workers_stop_for_a_switch_is_an_ordinary_failure(tmp_p
 
 
 @pytest.mark.parametrize("kind", ["preflight", "worker"])
-@pytest.mark.full
 def test_a_kill_between_the_two_layouts_loses_nothing(tmp_path, kind):
     start = LocalSession.start
     killed = []
@@ -136,7 +134,6 @@ def test_a_kill_between_the_two_layouts_loses_nothing(tmp_path, kind):
     assert_equals_plain_loop(tmp_path)
 
 
-@pytest.mark.full
 def test_a_resume_continues_with_the_new_layout(tmp_path):
     with pretended_machines(), forced_switch(5, named("pipeline")), pytest.raises(MemberFailed):
         run(tmp_path, steps=30, faults=[raise_error(rank=1, step=28)], save_every=25)
@@ -152,6 +149,7 @@ def test_a_resume_continues_with_the_new_layout(tmp_path):
 # -- The decision
 
 
+@pytest.mark.ci
 def test_equal_hosts_keep_the_bits_of_the_named_pattern(tmp_path):
     with pretended_machines():
         run(tmp_path / "named", pattern="allreduce", steps=30)
@@ -161,6 +159,7 @@ def test_equal_hosts_keep_the_bits_of_the_named_pattern(tmp_path):
     assert distance(final_parameters(tmp_path / "auto"), final_parameters(tmp_path / "named")) == 0
 
 
+@pytest.mark.ci
 def test_a_host_that_slows_down_gets_smaller_batches(tmp_path):
     with pretended_machines(), measured_steps(lambda step: [1.0, 1.0 if step < 5 else 0.5]):
         result = run(tmp_path, steps=20)
@@ -172,7 +171,6 @@ def test_a_host_that_slows_down_gets_smaller_batches(tmp_path):
 
 
 @pytest.mark.parametrize(("settings", "expected"), [({"balance": "none"}, "pipeline"), ({"restarts": 0}, "allreduce")])
-@pytest.mark.full
 def test_the_users_settings_stay(tmp_path, settings, expected):
     with pretended_machines(), measured_steps(lambda step: [1.0, 0.5]):
         result = run(tmp_path, steps=20, **settings)
@@ -180,17 +178,15 @@ def test_the_users_settings_stay(tmp_path, settings, expected):
     assert (result.layout["name"] == "allreduce") == (expected == "allreduce")
 
 
-@pytest.mark.full
 def test_stages_follow_a_host_that_slows_down_and_recovers(tmp_path):
     with pretended_machines(bytes_per_s=SLOW), measured_steps(lambda step: [1.0, 0.4 if 3 < step < 30 else 1.0]):
         result = run(tmp_path, steps=60)
-    first_stages = [int(target.split()[2].rstrip(",")) for target in targets(result)]
+    first_stages = [int(target.split()[2]) for target in targets(result)]
     assert len(first_stages) == 2
     assert first_stages[0] > first_stages[1]
     assert_equals_plain_loop(tmp_path, steps=60)
 
 
-@pytest.mark.full
 def test_a_link_that_drops_leads_to_a_pipeline(tmp_path):
     dropped = []
 
@@ -212,6 +208,7 @@ class FailsWhenSplit(Stacked):
         return super().loss(model, batch)
 
 
+@pytest.mark.ci
 def test_a_switch_that_fails_is_undone_and_not_counted(tmp_path):
     with pretended_machines(), forced_switch(5, named("sharded")):
         result = run(tmp_path, FailsWhenSplit())
@@ -221,7 +218,6 @@ def test_a_switch_that_fails_is_undone_and_not_counted(tmp_path):
     assert_equals_plain_loop(tmp_path)
 
 
-@pytest.mark.full
 def test_a_switch_that_turns_out_slower_is_undone_and_not_tried_again(tmp_path):
     def slowdown_of(layout, step):
         return 10.0 if layout != "allreduce" else 1.0
@@ -269,16 +265,19 @@ class Warming(Stacked):
         super().__init__()
         self.scale = torch.ones((), dtype=torch.float64)
         self.offset = 0.0
+        self.generator = random.Random(0)
 
     def after_update(self, model):
-        self.scale = self.scale * 0.9
+        self.scale = self.scale * self.generator.uniform(0.8, 1.0)
         self.offset += 0.5
 
     def state_dict(self):
-        return {"factor": self.scale}
+        return {"factor": self.scale, "generator": self.generator.getstate()}
 
     def load_state_dict(self, state):
         self.scale = state["factor"]
+        version, numbers, gauss = state["generator"]
+        self.generator.setstate((version, tuple(numbers), gauss))
 
     def loss(self, model, batch):
         return super().loss(model, batch) * (self.scale + self.offset)
@@ -287,9 +286,38 @@ class Warming(Stacked):
 @pytest.mark.parametrize(
     ("name", "machines"), [("pipeline", {}), ("allreduce", {"bytes_per_s": SLOW})], ids=["whole", "split"]
 )
-@pytest.mark.full
 def test_declared_state_survives_a_switch(tmp_path, name, machines):
     with pretended_machines(**machines), forced_switch(5, is_target(name)):
         assert targets(run(tmp_path / "auto", Warming())) == [name]
     run(tmp_path / "one", Warming(), workers=1, pattern="allreduce")
     assert distance(final_parameters(tmp_path / "auto"), final_parameters(tmp_path / "one")) <= 1e-9
+
+
+class Summing(Stacked):
+    """Declares a state that differs between the workers, and notes each value that it restores."""
+
+    def __init__(self, folder):
+        super().__init__()
+        self.folder = folder
+        self.total = 0.0
+
+    def loss(self, model, batch):
+        if model.training and self.progress.step >= 2:
+            self.total += float(batch[0].sum())
+        return super().loss(model, batch)
+
+    def state_dict(self):
+        return {"total": self.total}
+
+    def load_state_dict(self, state):
+        self.total = state["total"]
+        (self.folder / f"restored {self.total}").touch()
+
+
+@pytest.mark.parametrize(("name", "expected"), [(BALANCED, [BALANCED]), ("pipeline", [])])
+def test_each_workers_own_state_allows_only_the_same_layout(tmp_path, name, expected):
+    with pretended_machines(), forced_switch(5, is_target(name), speeds=[1, 0.3]):
+        assert targets(run(tmp_path / "run", Summing(tmp_path))) == expected
+    assert len(set(tmp_path.glob("restored *")) - {tmp_path / "restored 0.0"}) == 2
+    if not expected:
+        assert "its own self.total" in events(tmp_path / "run", "advice")[0].values["text"]

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from weft.config import Config
 from weft.data.partition import parse as parse_partitioner
 from weft.driver.planning.advice import needs_its_workers
+from weft.driver.planning.auto.ranking import why_batches_matter
 from weft.driver.planning.prepare import Prepared
 from weft.engine.pattern import why_no_loaders
 from weft.job.fitted_settings import as_arguments, fitted_values
@@ -91,13 +92,20 @@ def bottleneck_of(prepared: Prepared, totals: RunTotals, host_names: Sequence[st
         pattern=prepared.pattern.name,
         patterns=() if prepared.pattern.common_options.protection else registry.PATTERNS,  # no other one has privacy
         balance=config.balance,
-        can_balance=prepared.pattern.capabilities.supports_balancing and not parse_partitioner(config.partition).fixed,
+        can_balance=can_balance(prepared),
         can_use_loaders=not (prepared.facts.loading.why_in_worker or why_no_loaders(config, prepared.pattern)),
         saving_s=totals.saving_s,
         can_use_auto=can_use_auto(prepared),
         host_names=host_names,
     )
     return diagnose(totals.workers, setting)
+
+
+def can_balance(prepared: Prepared) -> bool:
+    config = prepared.config
+    if config.auto and why_batches_matter(prepared.facts, config):  # the user has asked for the same model
+        return False
+    return prepared.pattern.capabilities.supports_balancing and not parse_partitioner(config.partition).fixed
 
 
 def can_use_auto(prepared: Prepared) -> bool:

@@ -22,6 +22,7 @@ from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.auto.layout_check import LayoutChecker, MachinesChanged
 from weft.driver.planning.auto.prospects import Replanning, auto_of, busy_seconds, planned_conditions, training_s
 from weft.driver.planning.auto.switch_policy import (
+    MAX_LAYOUT_CHANGES,
     MIN_GAIN,
     WINDOW,
     Option,
@@ -97,6 +98,7 @@ class Switcher:
         self._request: Request | None = None
         self._probation: Probation | None = None
         self._is_refused = False
+        self._why_same_layout = ""
         self._layout_changes = 0
         self._failures = 0
         self._best_rate = 0.0
@@ -139,6 +141,7 @@ class Switcher:
             self._meter.clear()
         elif event.kind == "switching":
             self._on_answer(event.values["refusal"])
+            self._why_same_layout = event.values["why_same_layout"]
         return event.kind == "switching"
 
     def _time_start(self, ticks: Event) -> None:
@@ -175,7 +178,8 @@ class Switcher:
         choices = self._choices
         auto = auto_of(choices)
         steps_left = choices.total_steps - self.log.totals.step
-        outlook = Outlook(training_s(choices), auto.speeds, steps_left, self._layout_changes, auto.failed)
+        layout_changes = MAX_LAYOUT_CHANGES if self._why_same_layout else self._layout_changes
+        outlook = Outlook(training_s(choices), auto.speeds, steps_left, layout_changes, auto.failed)
         replannings = []
 
         def predict(pace: Sample) -> Prospects:
@@ -208,7 +212,11 @@ class Switcher:
         """Return the plan for the next attempt, after the workers have stopped at ``checkpoint`` for a switch."""
         assert self._prepared is not None
         self._stop_s = time.monotonic() - self._requested_at
-        if self._probation is not None and self._probation.verdict:
+        if (probation := self._probation) is not None and probation.verdict:
+            if probation.option.kind == "layout" and self._why_same_layout:
+                self._probation = None
+                self.log.emit("advice", text=f"The switch has not paid, but cannot be undone. {self._why_same_layout}")
+                return self._prepared
             return self.undone(checkpoint.step)
         assert self._request is not None
         proposal, replanning = self._request
@@ -228,6 +236,9 @@ class Switcher:
             return self._prepared
         if found is None:
             self._failures += 1
+            reasons = (f"{option.name}: {self.others[option.name]}" for option in proposal.options)
+            text = with_page("The run continues as it was, because no other layout qualifies.", "auto")
+            self.log.emit("advice", text="\n".join([text, *reasons]))
             return self._adopt(before)
 
         option, choices, fit = found
@@ -263,7 +274,7 @@ class Switcher:
                 continue
 
             layout, config = replanning.layouts[option.name]
-            if reason := checker.why_unable_to_resume(config):
+            if reason := self._why_same_layout or checker.why_unable_to_resume(config):
                 self.others[option.name] = reason
                 continue
             choices, reason, fit = checker.check(layout, config, self._choices)
@@ -342,7 +353,6 @@ class Switcher:
         prepared = dataclasses.replace(prepared, changes=earlier.changes, fit=fit)
         self._prepared = prepared
         if switch is None:
-            self.log.emit("advice", text="No other layout has turned out to be faster, so the run continues as it was.")
             return prepared
 
         self.log.folder.write_config(config)

@@ -6,76 +6,115 @@ the changes that a checkpoint is known to hold.
 
 from __future__ import annotations
 
+import contextlib
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping
 
+import msgspec
 from torch.utils._pytree import tree_leaves
 
 from weft.comm.link import all_gather_object
 from weft.engine.attributes.digests import Digests, enclosing_paths, is_structure, layout_of
+from weft.engine.attributes.first_uses import FirstUses
+from weft.engine.context import Objection
 from weft.engine.model.config_changes import is_config
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.exchange import WorkerModel
 from weft.utils.name_lists import abbreviate_names
 
 
-def why_restart_loses_state(worker: WorkerModel, hooks: TaskHooks) -> str:
-    """Return the end of a sentence that names the state, or "". All ranks must call this together."""
-    ctx = worker.ctx
-    changes = hooks.lost_state.changes()
-    local_batch = ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world)
-    gathered = all_gather_object(worker.link, (unsaved_paths(worker, hooks, changes), local_batch, changes))
+class Changes(msgspec.Struct):
+    """What training has changed on one worker, as digests by path.
 
-    if unsaved := {path for paths, _, _ in gathered for path in paths}:
-        names = abbreviate_names(hooks.lost_state.attributes_holding(unsaved))
-        return (
-            f"training has changed {names}, which a restart would reset. Return that from the task's state_dict(), "
-            "and load it in load_state_dict()."
+    Attributes:
+        own: What a checkpoint holds for each worker, as long as the workers keep their places.
+        shared: What it holds only for worker 0.
+    """
+
+    local_batch: int
+    own: dict[str, str]
+    shared: dict[str, str]
+    unsaved: list[str]
+
+
+def objection_to_switch(worker: WorkerModel, hooks: TaskHooks) -> Objection:
+    """Return what the changed state rules out. All ranks must call this together."""
+    workers = msgspec.convert(all_gather_object(worker.link, changes_of(worker, hooks)), list[Changes])
+
+    def names(paths: Iterable[str]) -> str:
+        return abbreviate_names(hooks.lost_state.attributes_holding(paths))
+
+    unsaved = {path for each in workers for path in each.unsaved}
+    unsaved |= differing_paths((each.local_batch, each.shared) for each in workers)
+    if unsaved:
+        return Objection(
+            to_restart=f"training has changed {names(unsaved)}, which a restart would not restore on every worker. "
+            "Return that from the task's state_dict(), and load it in load_state_dict()."
         )
-    if differing := differing_paths([(batch, digests) for _, batch, digests in gathered]):
-        names = abbreviate_names(hooks.lost_state.attributes_holding(differing))
-        return f"the workers have different values of {names}, and would all continue with those of worker 0."
-    return ""
+    if differing := differing_paths((each.local_batch, each.own) for each in workers):
+        return Objection(to_layout=f"Each worker has its own {names(differing)}, which another layout would lose.")
+    return Objection()
 
 
-def unsaved_paths(worker: WorkerModel, hooks: TaskHooks, changes: Mapping[str, str]) -> list[str]:
-    """Return the paths of those of this worker's ``changes`` that no checkpoint holds."""
-    saved = set(hooks.settings.changes()) if hooks.settings else set()
+def changes_of(worker: WorkerModel, hooks: TaskHooks) -> Changes:
+    ctx = worker.ctx
+    digests = hooks.lost_state.changes()
+    own = declared_paths(worker, hooks, digests) | set(hooks.settings.changes() if hooks.settings else ())
+    shared: set[str] = set()
     for name, module in worker.model.named_modules(prefix="model"):
-        saved.update(f"{name}.{key}" for key, value in vars(module).items() if is_config(value))
-    unsavable: list[str] = []
+        shared.update(f"{name}.{key}" for key, value in vars(module).items() if is_config(value))
+
+    changes = Changes(ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world), own={}, shared={}, unsaved=[])
     if worker.attributes is not None:
-        _, unsavable = worker.attributes.attributes.state()
-        saved.update(place.path for place in worker.attributes.attributes.places())
-        saved.update(path for path in changes if path.endswith(".requires_grad"))
+        attributes = worker.attributes.attributes
+        shared.update(place.path for place in attributes.places())
+        shared.update(path for path in digests if path.endswith(".requires_grad"))
+        if not hooks.has_state:
+            _, changes.unsaved = attributes.state()
 
-    # A declared state has its own keys, so each of its values accounts for one change to the same value.
-    declared = declared_digests(worker, hooks)
-    paths = []
-    for path, digest in changes.items():
-        if not saved.isdisjoint(enclosing_paths(path)) or (hooks.has_state and is_structure(digest)):
-            continue
-        declared[digest] -= 1
-        if declared[digest] < 0:
-            paths.append(path)
-    return paths + (unsavable if not hooks.has_state else [])
+    for path, digest in digests.items():
+        if path in own:
+            changes.own[path] = digest
+        elif not shared.isdisjoint(enclosing_paths(path)):
+            changes.shared[path] = digest
+        else:
+            changes.unsaved.append(path)
+    return changes
 
 
-def declared_digests(worker: WorkerModel, hooks: TaskHooks) -> Counter[str]:
+def declared_paths(worker: WorkerModel, hooks: TaskHooks, digests: Mapping[str, str]) -> set[str]:
+    """Return the changed paths that the task's ``state_dict`` accounts for, although it has its own keys.
+
+    A value counts if the state has an equal one. An attribute of the task also counts if ``state_dict`` reads it,
+    because it may be stored in another form, as a generator is.
+    """
     if not hooks.has_state:
-        return Counter()
-    state = hooks.hooks["state_dict"]()
+        return set()
+    with contextlib.closing(FirstUses()) as uses:
+        for path in digests:
+            holder, _, name = path.rpartition(".")
+            if holder == "self":
+                uses.watch(worker.ctx.task, name, path)
+        state = hooks.hooks["state_dict"]()
+        paths = set(uses.take_read())
+
     leaves = {str(index): leaf for index, leaf in enumerate(tree_leaves(state))}  # a large container is only sampled
     of_state, of_leaves = (Digests(roots, worker.model, (), ()).by_path for roots in ({"state": state}, leaves))
-    return Counter(of_state.values()) | Counter(of_leaves.values())
+    unmatched = Counter(of_state.values()) | Counter(of_leaves.values())
+    unmatched.subtract(digests[path] for path in paths)
+    for path, digest in digests.items():
+        if path not in paths and (is_structure(digest) or unmatched[digest] > 0):
+            unmatched[digest] -= 1
+            paths.add(path)
+    return paths
 
 
-def differing_paths(workers: Sequence[tuple[int, Mapping[str, str]]]) -> set[str]:
-    """Return the paths whose values depend on the local batch, given each worker's local batch and changes."""
+def differing_paths(workers: Iterable[tuple[int, Mapping[str, str]]]) -> set[str]:
+    """Return the paths whose values depend on the local batch, given each worker's local batch and digests."""
     by_batch: dict[int, dict[str, set[str]]] = {}
-    for local_batch, changes in workers:
+    for local_batch, digests in workers:
         values = by_batch.setdefault(local_batch, {})
-        for path, digest in changes.items():
+        for path, digest in digests.items():
             if not layout_of(digest):  # the shards of a tensor differ anyway
                 values.setdefault(path, set()).add(digest)
     first, *others = by_batch.values()

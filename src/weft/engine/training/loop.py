@@ -19,7 +19,7 @@ from weft.config import COMMON_PART, part_of
 from weft.engine.checks.witness import recording_witness, verify_witness
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.optimizers.metric_schedule import step_on_scores
-from weft.engine.state.unrestored_state import why_restart_loses_state
+from weft.engine.state.unrestored_state import objection_to_switch
 from weft.engine.step.exchange import Exchange
 from weft.engine.step.memory_meter import MemoryMeter
 from weft.engine.step.traffic_meter import Meter
@@ -152,7 +152,7 @@ class SafePoints:
             version=replica.step,
             stop=exchange.stop,
             snapshot=exchange.snapshot,
-            switch=partial(why_restart_loses_state, replica, replica.hooks) if exchange.switch else None,
+            switch=partial(objection_to_switch, replica, replica.hooks) if exchange.switch else None,
             ended=ended,
             why_ended=replica.why_ended,
             report=report,

@@ -25,14 +25,15 @@ def known(job_s, **more):
 @pytest.mark.parametrize(
     ("forecasts", "best"),
     [
-        ({"allreduce": known(100), "pipeline": known(92)}, "allreduce"),
-        ({"allreduce": known(100), "pipeline": known(90)}, "pipeline"),
+        ({"allreduce": known(100), "pipeline": known(96)}, "allreduce"),
+        ({"allreduce": known(100), "pipeline": known(94)}, "pipeline"),
+        ({"allreduce": known(100), "allreduce on one host": known(99)}, "allreduce on one host"),
         ({"allreduce": known(100), "pipeline": known(81), "sharded": known(80)}, "sharded"),
         ({"allreduce": known(100, fits=False), "sharded": known(900)}, "sharded"),
         ({"allreduce": known(100, fits=False), "sharded": known(900, fits=False)}, "allreduce"),
     ],
 )
-def test_another_layout_must_fit_better_or_win_by_a_tenth(forecasts, best):
+def test_another_layout_must_fit_better_or_win_by_a_margin(forecasts, best):
     assert ranked(forecasts)[0] == best
 
 

@@ -83,7 +83,6 @@ def test_the_winner_equals_a_plain_loop_across_a_kill(tmp_path, name, machines, 
         ),
     ],
 )
-@pytest.mark.full
 def test_the_layout_suits_unequal_speeds(tmp_path, flags, machines, arguments):
     with pretended_machines(**machines):
         assert run(tmp_path, **arguments).layout["flags"] == flags, candidates(tmp_path)

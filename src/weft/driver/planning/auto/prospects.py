@@ -103,7 +103,7 @@ def adapted(choices: Choices) -> Choices:
 
 def describe_stages(config: Config) -> str:
     choice = config.pipeline_choice
-    return f"stages of {', '.join(map(str, choice.items))} parts ({choice.schedule})" if choice else ""
+    return f"stages of {' + '.join(map(str, choice.items))} model parts ({choice.schedule})" if choice else ""
 
 
 class Replanning:
@@ -217,7 +217,7 @@ class Replanning:
         planned = planned_conditions(self.current)
         speeds = self.conditions.speeds
         changes = [speed / max(speeds) / (old / max(planned.speeds)) for speed, old in zip(speeds, planned.speeds)]
-        rank = max(range(len(changes)), key=lambda rank: abs(math.log(changes[rank])))
+        rank = changes.index(min(changes) if min(changes) < 1 / EQUAL_SPEEDS else max(changes))
         rate = self.conditions.bytes_per_s
         link_change = abs(math.log(rate / planned.bytes_per_s)) if rate else 0.0
 

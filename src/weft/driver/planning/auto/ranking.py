@@ -14,7 +14,8 @@ from weft.job.layouts import ALLREDUCE, ONE_HOST
 from weft.utils.manual_pages import first_sentences
 from weft.verification import Check, short_reason
 
-MARGIN = 1.1  # the factor by which a layout that splits the model or leaves out some hosts must win
+NEAR_PERFECT = 1.1  # allreduce needs no alternative if its step is within this factor of perfect scaling
+MARGIN = 1.05  # the factor by which a layout that splits the model or leaves out some hosts must win
 
 
 class Forecast(NamedTuple):
@@ -50,7 +51,7 @@ def ranked(forecasts: Mapping[str, Forecast]) -> list[str]:
 
 
 def is_near_perfect(allreduce: Forecast, perfect_step_s: float) -> bool:
-    return allreduce.fits and allreduce.step_s <= MARGIN * perfect_step_s
+    return allreduce.fits and allreduce.step_s <= NEAR_PERFECT * perfect_step_s
 
 
 def why_batches_matter(facts: Facts, config: Config) -> str:
