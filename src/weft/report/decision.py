@@ -38,13 +38,18 @@ def _outcome(layout: LayoutPlan) -> str:
     return text if layout.fits else f"{text}, which may not fit"
 
 
-def describe_layout(layout: Mapping[str, Any]) -> str:
-    """Compare the predicted step time in ``RunResult.layout`` with the measured one."""
+def describe_layout(layout: Mapping[str, Any], has_differed: bool = False) -> str:
+    """Compare the predicted step time in ``RunResult.layout`` with the measured one, and list the switches.
+
+    Args:
+        has_differed: Whether one of the run's checks has found a difference.
+    """
     seconds = {"measured": layout["step_s"], "predicted": layout["predicted_step_s"]}
     times = ", ".join(f"{format_seconds(value)} {kind}" for kind, value in seconds.items() if value)
     parts = [layout["name"], times and f"per step {times}"]
     if switches := layout.get("switches"):
         steps = "step" if len(switches) == 1 else "steps"
         numbers = ", ".join(str(each["step"]) for each in switches)
-        parts.append(f"switched after {steps} {numbers}, so the model is equivalent but not bit-equal")
+        meaning = "" if has_differed else ", so the model is equivalent but not bit-equal"
+        parts.append(f"switched after {steps} {numbers}{meaning}")
     return " · ".join(filter(None, parts))

@@ -652,7 +652,8 @@ def _finding_rows(result: Mapping[str, Any], brief: bool) -> Rows:
     """Return the summary rows for the run-time checks and the bottleneck."""
     rows: Rows = []
     if isinstance(result.get("layout"), dict):
-        rows.append(("layout", describe_layout(result["layout"])))
+        has_differed = bool((result.get("verified") or {}).get("differed"))
+        rows.append(("layout", describe_layout(result["layout"], has_differed)))
     if isinstance(result.get("fitted"), dict):
         rows.append(("fitted", Text.assemble("next time, start with ", (format_arguments(result["fitted"]), "bold"))))
     if result.get("equivalence") and not brief:  # it was announced before the first step

@@ -11,6 +11,7 @@ from tests.support.machines.measured_steps import forced_switch, measured_steps
 from tests.support.machines.pretended_machines import EXAMPLE_S, pretended_machines
 from tests.support.patterns.split import Stacked
 from tests.support.reference import distance, train_reference
+from torch.utils.data import TensorDataset
 
 import weft
 from weft.clusters.agents.session import LocalSession
@@ -321,3 +322,45 @@ def test_each_workers_own_state_allows_only_the_same_layout(tmp_path, name, expe
     assert len(set(tmp_path.glob("restored *")) - {tmp_path / "restored 0.0"}) == 2
     if not expected:
         assert "its own self.total" in events(tmp_path / "run", "advice")[0].values["text"]
+
+
+class Marking(Summing):
+    """Also changes one entry of a large tensor, which it does not declare."""
+
+    def __init__(self, folder):
+        super().__init__(folder)
+        self.marks = torch.zeros(1_000_000)
+
+    def after_update(self, model):
+        if self.progress.step == 3:
+            self.marks[7] = 1.0
+
+
+def test_a_small_change_to_a_large_tensor_prevents_a_switch(tmp_path):
+    with pretended_machines(), forced_switch(5, is_target(BALANCED), speeds=[1, 0.3]):
+        assert targets(run(tmp_path / "run", Marking(tmp_path))) == []
+    assert "self.marks" in events(tmp_path / "run", "advice")[0].values["text"]
+
+
+class WithHiddenStates(weft.Task):
+    def data(self):
+        tokens = torch.randint(50, (96, 8), generator=torch.Generator().manual_seed(0))
+        return TensorDataset(tokens), TensorDataset(tokens[:8])
+
+    def model(self):
+        from transformers import LlamaConfig, LlamaForCausalLM
+
+        sizes = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 2, "num_attention_heads": 2}
+        return LlamaForCausalLM(LlamaConfig(vocab_size=50, use_cache=False, **sizes))
+
+    def loss(self, model, batch):
+        output = model(batch[0], output_hidden_states=True)
+        return output.logits.square().mean() + output.hidden_states[1].square().mean()
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=0.1)
+
+
+def test_the_flags_of_a_transformers_model_do_not_prevent_a_switch(tmp_path):
+    with pretended_machines(), forced_switch(5, is_target(BALANCED), speeds=[1, 0.3]):
+        assert targets(run(tmp_path, WithHiddenStates())) == [BALANCED]

@@ -42,6 +42,7 @@ class Digests:
         by_path: The digest of each value. That of a sharded tensor ends with "@" and its layout.
         mutable: The path of each value that can change in place, by its keys. A holder precedes what it holds.
         stateful: The objects below the roots that have a ``state_dict``, by path.
+        versions: The number of writes to each tensor whose digest covers only a sample, by path.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class Digests:
         self.by_path = {f"{name}.requires_grad": str(p.requires_grad) for name, p in params.items()}
         self.mutable: dict[tuple[Any, ...], str] = {}
         self.stateful: dict[str, Any] = {}
+        self.versions: dict[str, int] = {}
         self._names = {id(p): name for name, p in params.items()}
 
         traversal = Traversal(roots, LIMITS)
@@ -69,6 +71,8 @@ class Digests:
             is_constant = type(node.value) is tuple and not traversal.has_seen(node)  # such as a kernel size
             if self.by_path[path] != UNKNOWN and not is_constant:
                 self.mutable[node.keys] = path
+                if isinstance(node.value, Tensor) and node.value.numel() > SAMPLES and not node.value.is_inference():
+                    self.versions[path] = node.value._version
                 if node.depth and has_state_dict(type(node.value)):
                     self.stateful[path] = node.value
 

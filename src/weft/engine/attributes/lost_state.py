@@ -62,6 +62,7 @@ class LostStateCheck:
         self._layout = f"{ctx.config.pattern} {ctx.config.pattern_options} {ctx.world}"
         self._initial_shapes = shapes_of(model)
         self._initial: dict[str, str] = {}
+        self._initial_versions: dict[str, int] = {}
         self._skipped: list[Any] = []
         self._ignored: set[str] = set()
         self._watched: dict[tuple[Any, ...], str] = {}
@@ -75,7 +76,9 @@ class LostStateCheck:
         """Note the values before training. Other checks cover the ``skipped`` objects."""
         self._skipped = list(skipped)
         if self.is_enabled:
-            self._initial = self._digests().by_path
+            digests = self._digests()
+            self._initial = digests.by_path
+            self._initial_versions = digests.versions
 
     def add_pattern(self, pattern: Any, worker: Any) -> None:
         """Follow a custom pattern and what it adds to its new ``Worker``. Only the pattern's hooks change those."""
@@ -133,15 +136,17 @@ class LostStateCheck:
         self._uses.close()
 
     def changes(self) -> dict[str, str]:
-        """Return the digest of each value that training has changed, by path."""
-        return changes_between(self._initial, self._digests().by_path)
+        """Return the digest of each value that training has changed, or may have changed outside of its sample."""
+        digests = self._digests()
+        written = (path for path, version in digests.versions.items() if self._initial_versions.get(path) != version)
+        return changes_between(self._initial, digests.by_path) | {path: digests.by_path[path] for path in written}
 
     def record(self) -> list[str]:
         """Return this worker's entry for ``DIGESTS``. Warn if the model no longer fits a new one."""
         self._check_keys()
         if not self.is_enabled:
             return []
-        changes = self.changes()
+        changes = changes_between(self._initial, self._digests().by_path)
 
         # A value that has not been used since the restore may still be read after the next one.
         self._report_lost(self._uses.take_read())

@@ -22,6 +22,9 @@ from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.exchange import WorkerModel
 from weft.utils.name_lists import abbreviate_names
 
+#: Transformers sets this flag when a model first needs its hooks, and a new model installs them again.
+LAZY_SETUP = "._output_capturing_hooks_installed"
+
 
 class Changes(msgspec.Struct):
     """What training has changed on one worker, as digests by path.
@@ -58,7 +61,7 @@ def objection_to_switch(worker: WorkerModel, hooks: TaskHooks) -> Objection:
 
 def changes_of(worker: WorkerModel, hooks: TaskHooks) -> Changes:
     ctx = worker.ctx
-    digests = hooks.lost_state.changes()
+    digests = {path: digest for path, digest in hooks.lost_state.changes().items() if not path.endswith(LAZY_SETUP)}
     own = declared_paths(worker, hooks, digests) | set(hooks.settings.changes() if hooks.settings else ())
     shared: set[str] = set()
     for name, module in worker.model.named_modules(prefix="model"):
