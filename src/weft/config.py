@@ -124,6 +124,7 @@ class AutoLayout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     hosts: list[int] = []  # the workers on each of the hosts for which it was chosen; empty until it is
     step_s: float = 0.0  # its predicted step time, or 0 if the options have changed since
     failed: dict[str, str] = {}  # the layouts and switches that have failed, with the reason
+    may_switch: bool = False  # during training; a layout that an earlier release has chosen stays
     idle: list[int] = []  # the positions of the hosts that it does not use
     speeds: list[float] = []  # of the workers for which it was planned; only their ratios have a meaning
     switches: list[Switch] = []  # of all launches

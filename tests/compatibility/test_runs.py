@@ -78,6 +78,7 @@ def test_a_stored_run_opens_and_resumes(tmp_path, release, case):
         assert result["fitted"] == {"pattern_options": {"accumulate": 2}}
     if case == "auto":
         assert config["pattern"] == config["auto"]["name"] == "pipeline"
+        assert not config["auto"]["may_switch"]
     if case == "outermost":
         assert config["pattern_options"]["outermost"] == "pipeline"
     if case == "coupled":

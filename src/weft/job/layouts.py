@@ -205,7 +205,8 @@ def undecided(config: Config, options: Mapping[str, Any], workers: int) -> Confi
     """
     check_exact(options)
     switches = config.auto.switches if config.auto else []
-    config = replace(config, auto=AutoLayout(options=dict(options), workers=workers, switches=switches))
+    auto = AutoLayout(options=dict(options), workers=workers, may_switch=True, switches=switches)
+    config = replace(config, auto=auto)
     errors = []
     for layout in layouts_for([workers]):
         try:

@@ -1,5 +1,6 @@
 """Gives ``--pattern auto`` made-up timings, so that its choice does not depend on this machine. Training is real."""
 
+import math
 from contextlib import ExitStack, contextmanager
 from unittest import mock
 
@@ -12,6 +13,7 @@ from weft.codecs.selection import LinkRow
 from weft.driver.planning import host_resources
 from weft.driver.planning.auto_choices import MeasureResults, keys_of
 from weft.driver.planning.facts import learn_facts
+from weft.driver.supervision import pace_meter
 from weft.engine.machines import Machines
 from weft.patterns.model_parallel.planning import forecast
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
@@ -81,6 +83,8 @@ def pretended_machines(per_host=1, bytes_per_s=FAST, optimizer_s=0.0, gpu_memory
             (LocalSession, "spans_hosts", property(lambda session: len(session.hosts) > 1)),
         ]:
             patches.enter_context(mock.patch.object(target, name, value))
+        if pace_meter.MIN_SAMPLE_S:  # this machine's real steps must not cause a switch. See measured_steps.py.
+            patches.enter_context(mock.patch.object(pace_meter, "MIN_SAMPLE_S", math.inf))
         if per_host == 1:
             patches.enter_context(as_between_hosts())
         patches.enter_context(mock.patch("weft.driver.planning.prepare.learn_facts", learn))

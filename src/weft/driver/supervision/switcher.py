@@ -366,6 +366,6 @@ class Switcher:
 
 def can_switch(prepared: Prepared) -> bool:
     config = prepared.config
-    if config.auto is None or prepared.choices is None or config.workers == 1:
+    if not (config.auto and config.auto.may_switch) or prepared.choices is None or config.workers == 1:
         return False
     return config.restarts != 0 and config.cluster != "inprocess" and not prepared.facts.findings.unsaved
