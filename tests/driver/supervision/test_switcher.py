@@ -219,14 +219,15 @@ def test_a_switch_that_fails_is_undone_and_not_counted(tmp_path):
     assert_equals_plain_loop(tmp_path)
 
 
-def test_a_switch_that_turns_out_slower_is_undone_and_not_tried_again(tmp_path):
+@pytest.mark.parametrize(("speed", "tried"), [(0.5, "pipeline"), (0.01, "allreduce on one host")])
+def test_a_switch_that_turns_out_slower_is_undone_and_not_tried_again(tmp_path, speed, tried):
     def slowdown_of(layout, step):
-        return 10.0 if layout != "allreduce" else 1.0
+        return 1000.0 if layout != "allreduce" else 1.0
 
-    with pretended_machines(), measured_steps(lambda step: [1.0, 0.5], slowdown_of):
-        result = run(tmp_path, steps=50, balance="none")
-    tried, back = targets(result)
-    assert (tried != "allreduce", back) == (True, "allreduce")
+    with pretended_machines(), measured_steps(lambda step: [1.0, speed], slowdown_of):
+        result = run(tmp_path, steps=50, balance="none", link="tcp")
+    assert targets(result)[:2] == [tried, "allreduce"]
+    assert tried not in targets(result)[2:]
     assert "slower" in result.layout["switches"][1]["reason"]
     assert_equals_plain_loop(tmp_path, steps=50)
 

@@ -21,9 +21,9 @@ from weft.config import Switch
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.planning.auto.layout_check import LayoutChecker, MachinesChanged
 from weft.driver.planning.auto.prospects import Replanning, auto_of, busy_seconds, planned_conditions, training_s
+from weft.driver.planning.auto.switch_check import best_target
 from weft.driver.planning.auto.switch_policy import (
     MAX_LAYOUT_CHANGES,
-    MIN_GAIN,
     WINDOW,
     Option,
     Outlook,
@@ -32,7 +32,6 @@ from weft.driver.planning.auto.switch_policy import (
     Sample,
     decide,
     has_turned_out_slower,
-    preference,
     typical,
 )
 from weft.driver.planning.choices import Choices
@@ -121,6 +120,8 @@ class Switcher:
             self._prepared = prepared
             self._probation = None
             self.others = dict(prepared.choices.others) if prepared.choices else {}
+        if self._probation is not None:
+            self._probation.verdict = ""  # the new workers have not been asked to stop
         self.has_stopped = False
         self._request = None
         self._meter = None
@@ -169,7 +170,13 @@ class Switcher:
         begun = time.monotonic()
         if self._probation or has_lost_state or self._failures >= MAX_FAILURES or begun < self._next_plan_at:
             return
-        self._request = self._decide(samples)
+        try:
+            self._request = self._decide(samples)
+        except Exception as error:  # a prediction must not end a run that trains well
+            logger.debug("Planning again has failed", exc_info=True)
+            self._failures = MAX_FAILURES
+            text = f"--pattern auto keeps its plan, because planning again has failed. {type(error).__name__}: {error}"
+            self.log.emit("warning", text=with_page(text, "auto"))
         self._next_plan_at = begun + (time.monotonic() - begun) / PLANNING_SHARE
         if self._request is not None:
             self._ask()
@@ -223,10 +230,10 @@ class Switcher:
         if self._has_other_hosts():
             return self._prepared
 
-        before = dataclasses.replace(self._choices, others=self.others)
+        before = self._choices
         try:
             with needing_all_hosts(self.session):
-                found = self._best_checked(self._request, checkpoint)
+                found, others = best_target(proposal, replanning, self._checker(checkpoint), self._why_same_layout)
         except MachinesChanged:
             self.session.change = self.session.change or "a GPU or host has failed"
             return self._prepared
@@ -234,9 +241,10 @@ class Switcher:
             if not self._has_other_hosts():
                 raise
             return self._prepared
+        self.others = self.others | others
         if found is None:
             self._failures += 1
-            reasons = (f"{option.name}: {self.others[option.name]}" for option in proposal.options)
+            reasons = (f"{name}: {reason}" for name, reason in others.items())
             text = with_page("The run continues as it was, because no other layout qualifies.", "auto")
             self.log.emit("advice", text="\n".join([text, *reasons]))
             return self._adopt(before)
@@ -255,40 +263,12 @@ class Switcher:
         self._probation = Probation(option, before, proposal.pace.step_s)
         return self._adopt(choices, switch, fit)
 
-    def _best_checked(
-        self, request: Request, checkpoint: NewestCheckpoint
-    ) -> tuple[Option, Choices, Fit | None] | None:
-        """Run the preflights of the proposed layouts, until no other option could be better."""
-        proposal, replanning = request
+    def _checker(self, checkpoint: NewestCheckpoint) -> LayoutChecker:
         folder = self.log.folder
         inspect = partial(
             inspect_and_choose, session=self.session, observer=SilentObserver(), folder=folder, checkpoint=checkpoint
         )
-        checker = LayoutChecker(inspect, self.session, checkpoint)
-        best: tuple[Option, Choices, Fit | None] | None = None
-        for option in proposal.options:
-            if best is not None and preference(best[0]) <= preference(option):
-                break
-            if option.kind != "layout":
-                best = option, replanning.same_layout[option.name], None
-                continue
-
-            layout, config = replanning.layouts[option.name]
-            if reason := self._why_same_layout or checker.why_unable_to_resume(config):
-                self.others[option.name] = reason
-                continue
-            choices, reason, fit = checker.check(layout, config, self._choices)
-            if choices is None or reason or choices.shortage:
-                self.others[option.name] = reason or "Its memory may run out."
-                continue
-            option = option._replace(step_s=training_s(choices))
-            if MIN_GAIN * option.step_s > proposal.pace.step_s:
-                self.others[option.name] = "Its preflight has shown no gain."
-                continue
-            self.others[option.name] = choices
-            if best is None or preference(option) < preference(best[0]):
-                best = option, choices, fit
-        return best
+        return LayoutChecker(inspect, self.session, checkpoint)
 
     def _has_other_hosts(self) -> bool:
         """Return True if hosts have come or gone. The resizer then plans for them, and chooses the layout again."""
@@ -366,6 +346,6 @@ class Switcher:
 
 def can_switch(prepared: Prepared) -> bool:
     config = prepared.config
-    if not (config.auto and config.auto.may_switch) or prepared.choices is None or config.workers == 1:
+    if not (config.auto and config.auto.may_switch) or prepared.choices is None or config.available_workers == 1:
         return False
     return config.restarts != 0 and config.cluster != "inprocess" and not prepared.facts.findings.unsaved

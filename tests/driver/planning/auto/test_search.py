@@ -105,6 +105,17 @@ def test_a_model_that_does_not_fit_is_sharded(tmp_path):
         run(tmp_path / "none")
 
 
+@pytest.mark.parametrize("pattern", ["auto", "pipeline"])
+def test_a_model_that_fits_only_in_uneven_stages_trains(tmp_path, pattern):
+    """The state takes 1.1 MB, so neither worker holds all of it, and the second does not hold half."""
+    with pretended_machines(per_host=2, gpu_memory_left=[1_050_000, 530_000]):
+        weft.run(Stacked(), pattern, workers=2, run_dir=tmp_path, dtype="float64", steps=STEPS, batch=24, seed=3)
+    config = json.loads((tmp_path / "config.json").read_text())
+    assert config["pattern"] == "pipeline"
+    assert "stages of equal duration would need" in (tmp_path / "plan.json").read_text()
+    assert_equals_plain_loop(tmp_path)
+
+
 class Normalized(Stacked):
     def model(self):
         model = Stack()
