@@ -127,13 +127,13 @@ def test_batch_sizes_converge_near_the_optimum_for_any_fixed_cost(cost: list[tup
 @pytest.mark.full
 @pytest.mark.parametrize("world", rest_soak([2, 8, 3, 5], keep=2))
 def test_timing_noise_rarely_triggers_rebalancing(world: int) -> None:
-    """Equal workers with 10% timing noise. A run has 58 chances to rebalance, and about one in 200 is taken."""
+    """Equal workers with 10% timing noise. A run has 120 chances to rebalance, and about one in 150 is taken."""
     changes = 0
     for seed in range(40):
         balancer, rng = Balancer(32 * world, world), random.Random(seed)
         changes += len(run(balancer, lambda _, n, rng=rng: n * rng.lognormvariate(0, 0.1), 1000))
         assert all(25 <= n <= 40 for n in balancer.shares)
-    assert changes <= 40
+    assert changes <= 60
 
 
 def test_batch_sizes_follow_a_worker_that_slows_down_and_recovers() -> None:

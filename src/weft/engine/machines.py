@@ -90,7 +90,8 @@ class Machines(msgspec.Struct, frozen=True, kw_only=True):
         new_rank = {rank: number for number, rank in enumerate(ranks)}
         hosts = [[new_rank[rank] for rank in each if rank in new_rank] for each in self.hosts]
         machines = replace(self, workers=list(map(self.worker, ranks)), hosts=[each for each in hosts if each])
-        return machines if len(machines.local_groups) > 1 else machines.on_one_host(len(ranks))
+        needs_network = sum(not new_rank.keys().isdisjoint(group) for group in self.local_groups) > 1
+        return machines if needs_network else machines.on_one_host(len(ranks))
 
     def worker(self, rank: int) -> WorkerResources:
         """Return the resources of a worker. One that has not been placed is assumed to be like the first."""

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from tests.support.facts import MB, facts_of
 
 import weft
+from weft.cost import LinkSpeed
 from weft.data.load_balancing import Balancer
 from weft.driver.planning.auto.balancing import with_automatic_balance
 from weft.driver.planning.host_resources import relative_speed
@@ -90,6 +91,12 @@ def test_the_balancer_gives_a_fast_worker_no_more_than_fits():
 def test_auto_balances_unequal_workers_if_it_may(speed, is_divisible, settings, expected):
     facts = facts_with(WorkerResources(), WorkerResources(speed=speed), is_divisible=is_divisible)
     assert with_automatic_balance(config_of("auto", **settings), facts).balance == expected
+
+
+def test_the_workers_of_one_host_need_no_network():
+    machines = facts_of(per_host=2, between_hosts=True, link=LinkSpeed(1e-3, 1e6)).machines
+    assert machines.only([2, 3]).link is None
+    assert machines.only([1, 2]).link == machines.link
 
 
 def test_the_candidates_leave_out_the_slow_hosts():

@@ -394,6 +394,7 @@ class CountsInLastStage(Plain):
 
 
 @pytest.mark.multiprocess
+@allow_warnings("CountsInLastStage.loss changes model.5.calls on every call")
 def test_each_pipeline_stage_is_compared(tmp_path):
     with weft.warm():
         result = resumed(CountsInLastStage, tmp_path, "pipeline", JOB)
