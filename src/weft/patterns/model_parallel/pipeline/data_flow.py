@@ -152,9 +152,11 @@ class DataFlowTracer(Tape):
         """Run ``code``, and also follow the values that modules pass on in their attributes."""
         origins: dict[tuple[int, str], Origin] = {}
         first_reads: dict[tuple[int, str], Origin] = {}
+        modules: dict[int, nn.Module] = {}  # keeps temporary ones alive, so that their IDs are not reused
         set_attribute = nn.Module.__setattr__
 
         def write(module: nn.Module, key: str, value: Any) -> None:
+            modules[id(module)] = module
             origins[id(module), key] = self._here
             if first_reads.get((id(module), key), self._here) != self._here:  # the next call reads this value
                 self._open(self._here)
@@ -163,6 +165,7 @@ class DataFlowTracer(Tape):
                 self._note_stored(module, key)
 
         def read(module: nn.Module, key: str) -> Any:
+            modules[id(module)] = module
             self._reach(origins.get((id(module), key)))
             first_reads.setdefault((id(module), key), self._here)
             return object.__getattribute__(module, key)

@@ -18,8 +18,8 @@ from weft.patterns.model_parallel.planning.tensor_axis import TensorPlan
 from weft.plan import LinkPlan
 
 AXIS_PLANS: tuple[type[AxisPlan], ...] = (TensorPlan, ShardingPlan, PipelinePlan, ReplicaPlan)  # innermost first
-#: Between hosts whose only core also sends, pipelines of an MLP and a small BERT took 1.1-1.5x their simulated step.
-PIPELINE_SLOWDOWN = 1.3
+#: Between hosts whose only core also sends, pipelines of transformers took 0.9-1.2x their simulated step.
+PIPELINE_SLOWDOWN = 1.1
 SIMILAR_ROOMS = 1.1  # amounts of free memory that differ by less than this factor count as equal
 
 
