@@ -2,11 +2,11 @@
 
     python bench/auto.py [--quick] [--only CASE ...] [--auto-only] [--keep FOLDER] [--fresh] [--save]
 
-The eight cases with equal hosts were fixed beforehand, and nothing was tuned on them. Hosts are rate-limited network
-namespaces with one worker and one core each, which needs Linux and root. Each run is planned for the case's number of
-steps, and is timed for ten seconds after its fourth, without saves. "paced" simulates its computing (see scaling.py),
-and its hosts share the cores. "too large" limits the memory of each process with `ulimit -d`, so that a whole replica
-does not fit.
+The eight cases with equal hosts were fixed beforehand. Only the expected overhead of a pipeline was tuned on them.
+Hosts are rate-limited network namespaces with one worker and one core each, which needs Linux and root. Each run is
+planned for the case's number of steps, and is timed for ten seconds after its fourth, without saves. "paced" simulates
+its computing (see scaling.py), and its hosts share the cores. "too large" limits the memory of each process with
+`ulimit -d`, so that a whole replica does not fit.
 
 Each layout that `auto` has not chosen runs once, by the flags that name it, even if `auto` has dropped it. One that fails
 has no time. "sharded" runs only if reshard=false fails, because it sends more. The best layout is the one with the
