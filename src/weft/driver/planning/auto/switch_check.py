@@ -36,7 +36,7 @@ def best_target(
             best = Target(option, replanning.same_layout[option.name])
             continue
 
-        outcome = why_same_layout or check_layout(option, replanning, checker)
+        outcome = why_same_layout or check_layout(option, proposal.pace.step_s, replanning, checker)
         if isinstance(outcome, str):
             others[option.name] = outcome
             continue
@@ -46,7 +46,7 @@ def best_target(
     return best, others
 
 
-def check_layout(option: Option, replanning: Replanning, checker: LayoutChecker) -> Target | str:
+def check_layout(option: Option, step_s_now: float, replanning: Replanning, checker: LayoutChecker) -> Target | str:
     """Return the layout with the step time that its own preflight predicts, or why it is dropped."""
     layout, config = replanning.layouts[option.name]
     if reason := checker.why_unable_to_resume(config):
@@ -55,6 +55,6 @@ def check_layout(option: Option, replanning: Replanning, checker: LayoutChecker)
     if choices is None or reason or choices.shortage:
         return reason or "Its memory may run out."
     step_s = training_s(choices)
-    if MIN_GAIN * step_s > replanning.pace.step_s:
+    if MIN_GAIN * step_s > step_s_now:
         return "Its preflight has shown no gain."
     return Target(option._replace(step_s=step_s), choices, fit)
