@@ -8,6 +8,7 @@ import torch
 from tests.support.machines.pretended_machines import EXAMPLE_S, pretended_machines
 from tests.support.patterns.split import Stack, Stacked
 from tests.support.reference import distance, train_reference
+from tests.support.tiers import allow_warnings
 from torch import nn
 
 import weft
@@ -141,6 +142,7 @@ class Counting(Stacked):
         return super().loss(model, batch)
 
 
+@allow_warnings("Counting.loss changes self.seen on every call")
 def test_a_layout_that_would_lose_state_is_dropped(tmp_path):
     with pretended_machines(optimizer_s=HEAVY_S):
         assert run(tmp_path, Counting(), options={"accumulate": 2}).layout["name"] == "allreduce"
