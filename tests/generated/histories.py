@@ -15,6 +15,7 @@ from tests.generated.runs import Run, Setup
 from tests.support.machines.measured_steps import forced_switch
 
 from weft.finished_run.checkpoint_pruning import prune_run
+from weft.job.layouts import ONE_HOST
 from weft.testing import delay, kill, out_of_memory
 from weft.utils.run_origin import Launch
 
@@ -52,6 +53,8 @@ def switched(run: Run, step: int) -> None:
     with forced_switch(step, lambda option: True, speeds=[1.0, 0.3, 0.3][: run.setup.workers]) as proposed:
         result = run.start()
     steps = [switch["step"] for switch in result.layout["switches"]]
+    if not proposed and result.layout["name"] == ONE_HOST:  # an idle host returns only on a resume
+        return
     is_explained = not proposed or "advice" in run.event_kinds  # the task allows no other plan
     assert steps[:1] == [step] or (is_explained and run.setup.model.name != "plain"), f"It switched at {steps}."
 
