@@ -37,6 +37,10 @@ WEIGHT_CONVERSION = Feature(
     alternative=SAFETENSORS,
 )
 
+#: Transformers sets this flag when a model first needs its hooks, and a new model installs them again. If the flag gets
+#: another name, it counts as unsaved state and only prevents a switch, so it is never required.
+LAZY_HOOKS_FLAG = "_output_capturing_hooks_installed"
+
 QUANTIZED_LAYERS = Feature(
     "Training a quantized model",
     {

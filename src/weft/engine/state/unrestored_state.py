@@ -20,10 +20,8 @@ from weft.engine.context import Objection
 from weft.engine.model.config_changes import is_config
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.exchange import WorkerModel
+from weft.internals.integrations import LAZY_HOOKS_FLAG
 from weft.utils.name_lists import abbreviate_names
-
-#: Transformers sets this flag when a model first needs its hooks, and a new model installs them again.
-LAZY_SETUP = "._output_capturing_hooks_installed"
 
 
 class Changes(msgspec.Struct):
@@ -61,7 +59,8 @@ def objection_to_switch(worker: WorkerModel, hooks: TaskHooks) -> Objection:
 
 def changes_of(worker: WorkerModel, hooks: TaskHooks) -> Changes:
     ctx = worker.ctx
-    digests = {path: digest for path, digest in hooks.lost_state.changes().items() if not path.endswith(LAZY_SETUP)}
+    changed = hooks.lost_state.changes()
+    digests = {path: digest for path, digest in changed.items() if not path.endswith(f".{LAZY_HOOKS_FLAG}")}
     own = declared_paths(worker, hooks, digests) | set(hooks.settings.changes() if hooks.settings else ())
     shared: set[str] = set()
     for name, module in worker.model.named_modules(prefix="model"):
