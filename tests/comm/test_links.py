@@ -27,6 +27,7 @@ EXPENSIVE = {
     conformance.parts_are_gathered_in_place: ("inproc",),
     conformance.reduce_scatter_equals_one_process: ("inproc",),
     conformance.rows_reach_their_ranks: (),
+    conformance.uneven_parts_reach_their_ranks: (),
     conformance.neighbours_mix: ("inproc", "shm"),
     conformance.barrier_waits_for_all: ("shm", "hierarchical"),
     conformance.broadcast_comes_from_the_root: ("inproc", "shm"),

@@ -12,13 +12,14 @@ from __future__ import annotations
 
 import bisect
 import contextlib
+import itertools
 import os
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Protocol
 
-from weft.comm.link import DEADLINE_S, Link, Op, RoutingLink, SoloLink, Traffic, check_op
+from weft.comm.link import DEADLINE_S, Link, Op, RoutingLink, Sizes, SoloLink, Traffic, check_op
 from weft.cost import AUTO, HIERARCHICAL, LinkSpeed
 from weft.errors import CommError, DeadlineExceeded, Incompatible
 from weft.machine.linux import descriptor_path, memory_file
@@ -199,6 +200,49 @@ class HierarchicalLink(Link):
         self._set_broadcast_timeout()
         route_in_host({k: incoming[:, k].contiguous() for k in range(1, local)}, {})
         return incoming[:, 0]
+
+    def all_to_all_uneven(self, flat: torch.Tensor, sizes: Sizes) -> torch.Tensor:
+        """Relay the parts for other hosts through the leaders, in three hops."""
+        import torch
+
+        leader_of = {rank: ranks[0] for ranks in self.hosts for rank in ranks}
+        here = self.hosts[self._host]
+        paths = []
+        for sender, receiver in itertools.product(range(self.world), repeat=2):
+            is_local = leader_of[sender] == leader_of[receiver]
+            via = (receiver, receiver) if is_local else (leader_of[sender], leader_of[receiver])
+            paths.append((sender, *via, receiver))
+        parts = torch.split(flat.detach().cpu(), list(sizes[self.rank]))
+        held = {(self.rank, receiver): part for receiver, part in enumerate(parts)}
+        empty = parts[0][:0]
+
+        def relay(link: Link, ranks: Sequence[int], hop: int) -> None:
+            index = {rank: k for k, rank in enumerate(ranks)}
+            totals = [[0] * len(ranks) for _ in ranks]
+            outgoing, incoming = [], []
+            for path in paths:
+                start, end = path[hop : hop + 2]
+                sender, receiver = path[0], path[-1]
+                if start == end or start not in index or end not in index:
+                    continue
+                totals[index[start]][index[end]] += sizes[sender][receiver]
+                if start == self.rank:
+                    outgoing.append((index[end], sender, receiver))
+                if end == self.rank:
+                    incoming.append((index[start], sender, receiver))
+            given = torch.cat([empty, *(held.pop(each[1:]) for each in sorted(outgoing))])
+            pairs = [each[1:] for each in sorted(incoming)]
+            lengths = [sizes[sender][receiver] for sender, receiver in pairs]
+            held.update(zip(pairs, torch.split(link.all_to_all_uneven(given, totals), lengths), strict=False))
+
+        with self._call("all_to_all"):
+            relay(self._inner, here, hop=0)
+            if leaders := self._leaders():
+                relay(leaders, [ranks[0] for ranks in self.hosts], hop=1)
+            if len(self.hosts) > 1:
+                self._set_broadcast_timeout()
+                relay(self._inner, here, hop=2)
+        return torch.cat([held[sender, self.rank] for sender in range(self.world)]).to(flat.device)
 
     def all_reduce_bytes(self, nbytes: int) -> int:
         within = self._inner.all_reduce_bytes(nbytes)

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 Op = Literal["sum", "max"]
+Sizes = Sequence[Sequence[int]]  # the length of each message, by sender and receiver
 DEADLINE_S = 60.0
 PIECE_BYTES = 8 << 20  # temporary memory allowed for a large exchange that is split into chunks
 WORLD = "world"  # name of the group of all processes
@@ -66,6 +67,11 @@ def piece_slices(mine: Tensor, world: int) -> Iterator[slice]:
     chunk_numel = max(1, PIECE_BYTES // (world * mine.element_size()))
     for start in range(0, max(1, mine.numel()), chunk_numel):
         yield slice(start, start + chunk_numel)
+
+
+def sizes_for(receiver: int, sizes: Sizes) -> list[int]:
+    """Return the length of the message that each rank sends to ``receiver``."""
+    return [row[receiver] for row in sizes]
 
 
 @dataclass
@@ -266,6 +272,23 @@ class Link(ABC):
                 row[part] = theirs[self.rank]
         return received
 
+    def all_to_all_uneven(self, flat: Tensor, sizes: Sizes) -> Tensor:
+        """Send one part of ``flat`` to each rank, and return the parts for this rank, concatenated in rank order.
+
+        This default pads all parts to the longest one, so a transport should override it.
+
+        Args:
+            flat: A contiguous tensor with one dimension, which has the parts in the order of their receivers.
+            sizes: The same on all ranks. Rank s sends ``sizes[s][r]`` elements to rank r, which may be none.
+        """
+        import torch
+
+        rows = flat.new_zeros(self.world, max(map(max, sizes)))
+        for row, part in zip(rows, torch.split(flat.detach(), list(sizes[self.rank])), strict=True):
+            row[: len(part)] = part
+        received = zip(self.all_to_all(rows), sizes_for(self.rank, sizes), strict=True)
+        return torch.cat([row[:size] for row, size in received])
+
     def start_exchange(self, name: str, rows: Sequence[Tensor]) -> FinishExchange:
         """Start to send ``rows[r]`` to each other rank r, and return a function that completes the exchange.
 
@@ -414,6 +437,18 @@ class RoutingLink(Link):
             self.route({rank: given[rank] for rank in peers}, {rank: received[rank] for rank in peers}, given[0])
         return received.to(rows.device)
 
+    def all_to_all_uneven(self, flat: Tensor, sizes: Sizes) -> Tensor:
+        import torch
+
+        lengths = sizes_for(self.rank, sizes)
+        received = flat.new_empty(sum(lengths), device="cpu")
+        sends = dict(enumerate(torch.split(flat.detach().cpu(), list(sizes[self.rank]))))
+        receives = dict(enumerate(torch.split(received, lengths)))
+        receives.pop(self.rank).copy_(sends.pop(self.rank))
+        if sends:
+            self.route(sends, receives, longest=received.new_empty(()).expand(max(map(max, sizes))))
+        return received.to(flat.device)
+
 
 class WrappedLink(Link):
     """The base class of link wrappers. Every call that transfers tensors, except ``fetch``, goes through one hook."""
@@ -470,6 +505,10 @@ class WrappedLink(Link):
     def all_to_all(self, rows: Tensor) -> Tensor:
         received = self._intercept("all_to_all", self._link.all_to_all, rows)
         return rows.new_zeros(rows.shape) if received is None else received
+
+    def all_to_all_uneven(self, flat: Tensor, sizes: Sizes) -> Tensor:
+        received = self._intercept("all_to_all", partial(self._link.all_to_all_uneven, sizes=sizes), flat)
+        return flat.new_zeros(sum(sizes_for(self.rank, sizes))) if received is None else received
 
     def start_exchange(self, name: str, rows: Sequence[Tensor]) -> FinishExchange:
         finish = self._link.start_exchange(name, rows)

@@ -385,6 +385,23 @@ def rows_reach_their_ranks(make: Make, world: int) -> None:
     _values(make(world)(fn))
 
 
+def uneven_parts_reach_their_ranks(make: Make, world: int) -> None:
+    """Check an all-to-all whose parts differ in length. Some are empty, and in one call all of them are."""
+
+    def fn(link: Link) -> None:
+        ranks = range(link.world)
+        for key, (numel, dtype) in enumerate([*PARTS, (0, torch.float32)]):
+            sizes = [[(2 * sender + receiver + key) % 3 * numel // 2 for receiver in ranks] for sender in ranks]
+            inputs = [contribution((sum(sizes[rank]),), dtype, rank, key) for rank in ranks]
+            given = inputs[link.rank].clone()
+            received = link.all_to_all_uneven(given, sizes)
+            expected = [torch.split(inputs[sender], sizes[sender])[link.rank] for sender in ranks]
+            assert torch.equal(given, inputs[link.rank])
+            assert torch.equal(received, torch.cat(expected)), (numel, dtype)
+
+    _values(make(world)(fn))
+
+
 def neighbours_mix(make: Make, world: int) -> None:
     """Check ``mix`` on a directed ring, and on a complete graph, where all ranks must get bit-identical results."""
 
@@ -645,6 +662,7 @@ LAWS: tuple[Callable[[Make, int], None], ...] = (
     parts_are_gathered_in_place,
     reduce_scatter_equals_one_process,
     rows_reach_their_ranks,
+    uneven_parts_reach_their_ranks,
     neighbours_mix,
     broadcast_comes_from_the_root,
     barrier_waits_for_all,

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 from weft.comm.call_site import call_site
 from weft.comm.collectives import byte_view
 from weft.comm.framing import Meta
-from weft.comm.link import DEADLINE_S, Link, Op, Traffic, check_op, piece_slices
+from weft.comm.link import DEADLINE_S, Link, Op, Sizes, Traffic, check_op, piece_slices, sizes_for
 from weft.comm.torch_distributed.process_groups import GLOO_THREADS, ProcessGroups, Started
 from weft.comm.torch_distributed.stream_queue import QUEUED, StreamQueue, bounded_groups, flattened, torch_reduces
 from weft.comm.torch_distributed.sums import reduce_rows, sum_like_gloo
@@ -209,6 +209,20 @@ class TorchDistLink(Link):
             self._exchange_slots(call)
             self.traffic.sent((self.world - 1) * rows[0].nbytes)
             self._wait([self._groups.all_to_all(byte_view(received), byte_view(rows.detach()))])
+        return received
+
+    def all_to_all_uneven(self, flat: torch.Tensor, sizes: Sizes) -> torch.Tensor:
+        if self.world == 1:
+            return flat.detach().clone()
+        received = flat.new_empty(sum(sizes_for(self.rank, sizes)))
+        given_bytes = [size * flat.itemsize for size in sizes[self.rank]]
+        received_bytes = [size * flat.itemsize for size in sizes_for(self.rank, sizes)]
+        longest = flat.new_empty(()).expand(max(map(max, sizes)))  # what the ranks compare
+        with self._call("all_to_all", [longest]) as call:
+            self._exchange_slots(call)
+            self.traffic.sent(sum(given_bytes) - given_bytes[self.rank])
+            buffers = byte_view(received), byte_view(flat.detach())
+            self._wait([self._groups.all_to_all(*buffers, received_bytes, given_bytes)])
         return received
 
     def broadcast(self, buffers: Sequence[torch.Tensor], root: int = 0) -> None:

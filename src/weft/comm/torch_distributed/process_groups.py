@@ -117,9 +117,16 @@ class ProcessGroups:
         """
         return self._start(mine, "_allgather_base", gathered, mine)
 
-    def all_to_all(self, received: torch.Tensor, given: torch.Tensor) -> Started:
-        """Start an all-to-all of two tensors that consist of one equal part per rank."""
-        return self._start(given, "alltoall_base", received, given, [], [], _torch_distributed().AllToAllOptions())
+    def all_to_all(
+        self,
+        received: torch.Tensor,
+        given: torch.Tensor,
+        received_sizes: Sequence[int] = (),
+        given_sizes: Sequence[int] = (),
+    ) -> Started:
+        """Start an all-to-all of two tensors that consist of one part per rank. Without sizes, the parts are equal."""
+        options = _torch_distributed().AllToAllOptions()
+        return self._start(given, "alltoall_base", received, given, received_sizes, given_sizes, options)
 
     def broadcast(self, flat: torch.Tensor, root: int) -> Started:
         options = _torch_distributed().BroadcastOptions()
