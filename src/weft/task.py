@@ -423,7 +423,8 @@ class Task(ABC):
         Returns:
             A style for each module name, where ``*`` is a wildcard. The styles are "column" and "row" for ``Linear``
             layers, "embedding" for ``Embedding`` layers, and "head" for the ``Linear`` that feeds the cross entropy.
-            "unpaired" splits the weights of any layer and keeps its activations full, and "replicate" splits nothing.
+            "experts" gives each worker whole experts of a mixture of experts. "unpaired" splits the weights of any
+            layer and keeps its activations full, and "replicate" splits nothing.
 
         Example:
             def tensor_plan(self, model):

@@ -50,6 +50,7 @@ class Check(enum.StrEnum):
     LOADER_BATCHES = enum.auto()
     # Splitting does not change the function.
     SPLIT_LOSS = enum.auto()
+    SPLIT_BLOCKS = enum.auto()
     SPLIT_BACKWARD = enum.auto()
     GROUPED_LOSS = enum.auto()
     # Workers that train one model have equal copies of it.
@@ -71,6 +72,7 @@ FATAL: Mapping[Check, type[WeftError]] = {
     Check.RESTORED_WEIGHTS: CheckpointError,
     Check.SHARED_BATCHES: DataError,
     Check.SPLIT_LOSS: Incompatible,
+    Check.SPLIT_BLOCKS: Incompatible,
     Check.SPLIT_BACKWARD: Incompatible,
     Check.GROUPED_EXAMPLES: DataError,
     Check.GROUPED_LOSS: Incompatible,

@@ -16,7 +16,7 @@ from importlib.metadata import version
 from pathlib import Path
 
 from tests.architectures.page import PAGE, page
-from tests.architectures.results import EQUAL, FORBIDDEN, MODES, RESULTS, UNUSABLE, Results, store
+from tests.architectures.results import DENSE, EQUAL, FORBIDDEN, MODES, RESULTS, UNUSABLE, Results, store
 
 LIBRARIES = ("torch", "transformers", "peft", "diffusers")
 ENVIRONMENT = {
@@ -30,7 +30,9 @@ ENVIRONMENT = {
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.architectures", description=__doc__)
     parser.add_argument("models", nargs="*", metavar="MODEL", help="such as llama or CLIP; the default is all")
-    parser.add_argument("--modes", nargs="+", choices=MODES, default=list(MODES), help="lora runs under sharded")
+    parser.add_argument(
+        "--modes", nargs="+", choices=MODES, default=list(MODES), help="lora and experts run under sharded"
+    )
     parser.add_argument("--failed", action="store_true", help="repeat only the stored runs that were not equal")
     parser.add_argument("--again", action="store_true", help="also repeat what has a stored result")
     parser.add_argument("--results", type=Path, default=RESULTS, help="with another file, the page is not written")
@@ -52,7 +54,7 @@ def pending_modes(name: str, stored: Results, arguments: argparse.Namespace) -> 
         return []
     done = stored.runs.get(name, {})
     if arguments.failed:
-        return [mode for mode in arguments.modes if mode in done and done[mode].kind not in (EQUAL, UNUSABLE)]
+        return [mode for mode in arguments.modes if mode in done and done[mode].kind not in (EQUAL, UNUSABLE, DENSE)]
     return [mode for mode in arguments.modes if mode not in done]
 
 

@@ -22,6 +22,7 @@ from torch import Tensor
 import weft
 from weft.errors import Interrupted, NotEquivalent
 from weft.finished_run.difference import final_parameters
+from weft.patterns import registry
 
 PRELOAD = ["tests.architectures.preloaded"]
 TIMEOUT_S = 300
@@ -34,8 +35,11 @@ class Timeout(BaseException):
 
 def judge(recipe: Recipe, mode: str, verbose: bool = False) -> Outcome:
     """Train on two workers with the equivalence check, and compare the result with the plain loop as well."""
-    pattern, lora = MODES[mode]
+    name, options, lora = MODES[mode]
+    pattern = registry.build(name, options)
     try:
+        if "experts" in options and not plain.bounded(plain.is_sparse, recipe):
+            return Outcome(results.DENSE)
         expected = plain.bounded(plain.train, recipe, lora)
     except plain.Unusable as error:
         return Outcome(results.UNUSABLE, reason_of(str(error)))
@@ -97,7 +101,7 @@ def compare(result: weft.RunResult, expected: plain.Trained) -> Outcome:
         return Outcome(results.UNCHECKED, reason_of(result.equivalence), held)
     if difference := difference_from(expected, final_parameters(result.run_dir), result.loss):
         return Outcome(results.SILENT, difference, held)
-    return Outcome(results.EQUAL, "", held)
+    return Outcome(results.EQUAL, reason_of(result.verified["not_checked"].get("split_blocks", "")), held)
 
 
 def difference_from(expected: plain.Trained, found: dict[str, Tensor], loss: float) -> str:

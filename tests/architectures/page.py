@@ -12,7 +12,13 @@ from tests.architectures import results
 from tests.architectures.results import MODES, Outcome, Results
 
 PAGE = Path(__file__).parents[2] / "docs" / "architectures.md"
-TITLES = {"sharded": "`sharded`", "lora": "`sharded` with LoRA", "tensor": "`tensor`", "pipeline": "`pipeline`"}
+TITLES = {
+    "sharded": "`sharded`",
+    "lora": "`sharded` with LoRA",
+    "experts": "`sharded` with `experts`",
+    "tensor": "`tensor`",
+    "pipeline": "`pipeline`",
+}
 KINDS = {
     results.EQUAL: "Equal to one process",
     results.UNCHECKED: "Trains, but cannot be compared",
@@ -51,7 +57,9 @@ Each model has between 4 and 48 MiB of random weights, because `sharded` gathers
 
 Two workers train each model for two steps in float32, with the default options and the
 [equivalence check](equivalence.md). A run counts as equal if it passes that check, and if its final weights and validation
-loss also match a plain PyTorch loop that shares no code with Weft. LoRA uses `target_modules="all-linear"`.
+loss also match a plain PyTorch loop that shares no code with Weft. LoRA uses `target_modules="all-linear"`. The column for
+[`experts=2`](experts.md) has only the mixtures of experts. A run whose [checks](verification.md) raise an alarm is not
+counted as equal.
 
 [CONTRIBUTING.md](../CONTRIBUTING.md#the-sweep-over-architectures) shows how to repeat the sweep or a part of it.
 
@@ -76,7 +84,8 @@ def page(stored: Results) -> str:
 
 
 def outcomes_of(stored: Results, mode: str) -> dict[str, Outcome]:
-    return {name: modes[mode] for name, modes in sorted(stored.runs.items()) if mode in modes}
+    outcomes = {name: modes[mode] for name, modes in sorted(stored.runs.items()) if mode in modes}
+    return {name: outcome for name, outcome in outcomes.items() if outcome.kind != results.DENSE}
 
 
 def totals(stored: Results) -> str:
@@ -109,11 +118,12 @@ def setup(stored: Results) -> str:
 
 def exceptions(stored: Results) -> str:
     titles = KINDS | {results.UNUSABLE: "Not counted, because plain PyTorch fails too"}
+    titles[results.EQUAL] = "Equal, but `split_blocks` could not decide"
     sections = []
     for mode in MODES:
         groups: dict[tuple[str, str], dict[str, str]] = defaultdict(dict)
         for name, (kind, reason, _) in outcomes_of(stored, mode).items():
-            if kind != results.EQUAL:
+            if reason:
                 groups[kind, gist(reason)][name] = reason
         if groups:
             sections.append(f"### {TITLES[mode]}")

@@ -64,6 +64,12 @@ def check_size(recipe: Recipe) -> None:
         raise Unusable(f"It has {size / MIB:.0f} MiB.")
 
 
+def is_sparse(recipe: Recipe) -> bool:
+    """Return True for a mixture of experts. It goes by the names of classes, which Weft does not read."""
+    with torch.device("meta"):
+        return any("Experts" in type(module).__name__ for module in recipe.build().modules())
+
+
 def train(recipe: Recipe, lora: bool = False) -> Trained:
     model = recipe.build(lora)
     params = {name: p for name, p in model.named_parameters() if p.requires_grad}

@@ -10,12 +10,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 RESULTS = Path(__file__).with_name("results.json")
-#: The pattern of each mode, and whether it trains LoRA adapters.
+#: The pattern of each mode with its options, and whether it trains LoRA adapters.
 MODES = {
-    "sharded": ("sharded", False),
-    "lora": ("sharded", True),
-    "tensor": ("tensor", False),
-    "pipeline": ("pipeline", False),
+    "sharded": ("sharded", {}, False),
+    "lora": ("sharded", {}, True),
+    "experts": ("sharded", {"experts": 2}, False),
+    "tensor": ("tensor", {}, False),
+    "pipeline": ("pipeline", {}, False),
 }
 
 EQUAL = "equal"
@@ -26,11 +27,17 @@ SILENT = "silent"  # it differs, and Weft does not say so
 CRASHED = "crashed"
 HUNG = "hung"
 UNUSABLE = "unusable"  # the plain loop fails too
+DENSE = "dense"  # the mode needs a mixture of experts
 FORBIDDEN = (SILENT, CRASHED, HUNG)
 
 
 class Outcome(NamedTuple):
-    """How a run ended. ``held`` is the percentage of the parameters that one worker holds, if it has trained."""
+    """How a run ended.
+
+    Attributes:
+        reason: For an equal run, why the check of its blocks could not decide.
+        held: The percentage of the parameters that one worker holds, if it has trained.
+    """
 
     kind: str
     reason: str = ""

@@ -5,7 +5,7 @@ import random
 import pytest
 import torch
 from tests.architectures import results
-from tests.architectures.page import PAGE, page
+from tests.architectures.page import PAGE, outcomes_of, page
 from tests.architectures.results import MODES, Outcome, Results, store
 
 import weft
@@ -17,7 +17,8 @@ STORED = Results.load()
 def sample():
     """Yield two models per mode. The draw depends only on the names, so new outcomes do not change it."""
     for mode in MODES:
-        for name in sorted(STORED.runs, key=lambda name: random.Random(f"{mode} {name}").random())[:2]:
+        names = outcomes_of(STORED, mode)
+        for name in sorted(names, key=lambda name: random.Random(f"{mode} {name}").random())[:2]:
             yield name, mode
 
 

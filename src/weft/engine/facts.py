@@ -180,6 +180,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     casting: Casting = Casting()
     casts_grouped_products: bool = False  # autocast covers them, and the task works with that
     has_batch_norm: bool = False  # in training mode
+    experts: Mapping[str, int] = {}  # the number of experts in each module that stacks them
     initial_values: Mapping[str, str] = {}  # a digest of each entry of the new model's state dict
     layers: str = ""  # a digest of its modules and their settings
     build: BuildFacts = BuildFacts()

@@ -20,6 +20,8 @@ TOLERANCES = {
     "script": {"float64": 1e-9, "float32": 1e-4, "float16": 2**-7, "bfloat16": 2**-5},
     # The loss of a model after it is split or wrapped.
     "split": {"float64": 1e-7, "float32": 1e-4, "float16": 2**-7, "bfloat16": 2**-6},
+    # The outputs and gradients of a split block, each relative to its own norm.
+    "blocks": {"float64": 1e-7, "float32": 1e-3, "float16": 2**-6, "bfloat16": 2**-4},
     # The preflight's warning about gradients that depend on how a batch is split.
     "preflight": {"float64": 1e-5, "float32": 1e-5, "float16": 2e-2, "bfloat16": 2e-2},
     # A witness's loss after a restore, if nothing has changed that affects rounding, and otherwise.

@@ -87,6 +87,8 @@ class SplitCheck:
         is_due: Whether ``verify`` will compare the losses.
         must_pass: Whether Weft has chosen to split the model, and takes another layout unless the check passes.
         keeps_kernels: Whether the workers run the reference's operations, with the same rounding and random numbers.
+        batch: The examples of the comparison, until it is done.
+        dtype: The least precise dtype in the reference's forward pass.
     """
 
     def __init__(self, ctx: Context, datasets: tuple[Any, Any], microbatches: int, precision: Precision) -> None:
@@ -105,9 +107,9 @@ class SplitCheck:
         splits_layers = ctx.pattern.workload.splits_layers(ctx.world)
         has_gpu_stages = self.has_stages and ctx.device.type == "cuda"  # the GPUs may differ
         self.keeps_kernels = not ("compile" in self.options or splits_layers or has_gpu_stages)
-        self._batch: Any = None
+        self.batch: Any = None
         self._expected = math.nan
-        self._dtype = ""
+        self.dtype = ""
         self._has_stage_generators = False  # only the first rank knows
 
     def measure_reference(
@@ -132,7 +134,7 @@ class SplitCheck:
         )
         if not why_not and self.link.rank == 0:
             why_not = self._run_reference(model, running)
-            self._share(1, self._expected, DTYPES.index(self._dtype))
+            self._share(1, self._expected, DTYPES.index(self.dtype))
         elif not why_not:
             is_done, value, dtype = self._share(0, 0, 0)
             while not is_done:  # each block counts as progress, so a large model does not exceed the timeout
@@ -140,16 +142,16 @@ class SplitCheck:
                     assist(int(value))
                 is_done, value, dtype = self._share(0, 0, 0)
             self._expected = value
-            self._dtype = DTYPES[int(dtype)]
+            self.dtype = DTYPES[int(dtype)]
         mark_start("splitting or wrapping the model")
         self.is_due = math.isfinite(self._expected)
         if not self.is_due and self.link.rank == 0:
-            self._skip(why_not or "The loss of the initial weights is not finite.")
+            self.skip(why_not or "The loss of the initial weights is not finite.")
 
-    def _skip(self, why: str) -> None:
+    def skip(self, why: str, check: Check = Check.SPLIT_LOSS) -> None:
         if self.must_pass:
             raise Incompatible(f"The check of the split model could not decide, because {short_reason(why)}.")
-        self.ctx.verifier.skipped(Check.SPLIT_LOSS, why)
+        self.ctx.verifier.skipped(check, why)
 
     def _share(self, *values: float) -> list[float]:
         """Return the sum of each value over the ranks."""
@@ -192,8 +194,8 @@ class SplitCheck:
                 if ctx.facts.grouping is not None:
                     lengths = lengths_of(ctx.task, batches.examples(indices))
                     indices = indices[group(lengths, ctx.facts.grouping.limits)[0]]
-                self._batch = copy.deepcopy(batches(indices))
-            digest = zlib.crc32(fingerprint(list(tensors_in(self._batch)), default=repr).encode())
+                self.batch = copy.deepcopy(batches(indices))
+            digest = zlib.crc32(fingerprint(list(tensors_in(self.batch)), default=repr).encode())
         except Exception as error:  # training reports it, if it ever loads these examples
             why_not = f"Its batch cannot be loaded ({type(error).__name__}: {one_line(error)})."
         extremes = torch.tensor([digest, -digest], device="cpu")
@@ -211,7 +213,7 @@ class SplitCheck:
         generators = own_generators(ctx.task, model) if self.has_stages else []
         running_slots = buffer_slots(model, {buffer.name for buffer in ctx.facts.model.running})
         try:
-            batch = copy.deepcopy(self._batch)
+            batch = copy.deepcopy(self.batch)
             with (
                 undoing_side_effects(ctx.task, model),
                 without_compilation(),
@@ -229,7 +231,7 @@ class SplitCheck:
         except Exception as error:
             return f"The unchanged model cannot compute the loss here ({type(error).__name__}: {one_line(error)})."
         finally:
-            self._dtype = max(dtypes.names.intersection(DTYPES), key=DTYPES.index, default="float32")
+            self.dtype = max(dtypes.names.intersection(DTYPES), key=DTYPES.index, default="float32")
         return ""
 
     def verify(self, passes: ForwardBackward) -> None:
@@ -239,7 +241,7 @@ class SplitCheck:
         mark_start("checking split_loss")
         with containing_errors(self.ctx, Check.SPLIT_LOSS, self.ctx.pattern.capabilities.splits_model):
             self._compare(passes)
-        self._batch = None
+        self.batch = None
         if "compile" in self.options:  # or torch would compile for any shape, if the first real batch has another one
             torch._dynamo.pgo.reset_code_state()
 
@@ -247,16 +249,16 @@ class SplitCheck:
         loss = self._loss(passes, self.seed)
         difference = abs(loss - self._expected)
         scale = max(1.0, abs(self._expected))
-        tolerance = base_tolerance("split", self._dtype) * scale
+        tolerance = base_tolerance("split", self.dtype) * scale
         # The loss of an untrained model hardly depends on its function, so half precision would excuse almost anything.
         expected_error = min(tolerance, base_tolerance("split", "float32") * scale) if self.keeps_kernels else tolerance
         if loss == self._expected == 0:
-            self._skip("The loss of the initial weights is zero.")
+            self.skip("The loss of the initial weights is zero.")
         elif difference <= expected_error:
             self.ctx.verifier.passed(Check.SPLIT_LOSS)
         elif why_unfair := self._why_unfair(passes, loss, difference):
             text = f"The losses may differ because {why_unfair}. They are {loss:.6g} and {self._expected:.6g}."
-            self._skip(text)
+            self.skip(text)
         else:
             self.ctx.verifier.mismatch(
                 Check.SPLIT_LOSS, self._describe_mismatch(loss), is_certain=difference > tolerance or self.must_pass
@@ -265,7 +267,7 @@ class SplitCheck:
     def _loss(self, passes: ForwardBackward, seed: int) -> float:
         """Return the loss of the workers of the first local batch, on all ranks."""
         ctx = self.ctx
-        trial = passes.trial_loss(copy.deepcopy(self._batch), seed, compiles="compile" in self.options)
+        trial = passes.trial_loss(copy.deepcopy(self.batch), seed, compiles="compile" in self.options)
         is_first = not self.is_split or ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world) == 0
         return self._share(trial.loss if is_first and trial else 0.0)[0]
 
@@ -274,7 +276,7 @@ class SplitCheck:
         model = passes.worker.model
         if self._share(self._has_stage_generators)[0]:
             return "each stage draws other numbers from the task's own generator"
-        eps = PERTURBATION_EPS * torch.finfo(getattr(torch, self._dtype)).eps
+        eps = PERTURBATION_EPS * torch.finfo(getattr(torch, self.dtype)).eps
         for trial in range(1, NOISE_TRIALS + 1):
             with perturbed_parameters(model, eps, trial):
                 other = self._loss(passes, self.seed if self.keeps_kernels else self.seed + trial)

@@ -133,7 +133,7 @@ class Replica(WorkerModel):
         wrap_blocks(task, self.model, ctx.pattern.step_options)
         place_modules(task, self.model, ctx.device)
         self.passes = self._make_passes(precision)
-        self.split_check.verify(self.passes)
+        self._verify_model()
         if ctx.initial_weights is not None:
             model_state.load(ctx.initial_weights, ctx.config.init_matching)
         self._watcher = ParameterWatcher(self.model, self.params, task_name)
@@ -202,6 +202,10 @@ class Replica(WorkerModel):
         self.split_check.measure_reference(model)
         self.set_model(model, type(self.task).__name__)
         return ModelState(self, first_names(model))
+
+    def _verify_model(self) -> None:
+        """Check that splitting or wrapping has not changed the model."""
+        self.split_check.verify(self.passes)
 
     def _make_batch_group(self) -> BatchGroup:
         return BatchGroup(self.ctx.facts.global_batch, [self.link])

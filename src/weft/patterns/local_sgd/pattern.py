@@ -299,6 +299,11 @@ def _check_sharded(pattern: LocalSGD, within: Sharded) -> None:
             f"within.replicas={within.replicas} is not supported, because each island holds one replica. Remove the "
             "option, and use smaller islands."
         )
+    if within.experts > 1:
+        raise Incompatible(
+            f"within.experts={within.experts} is not supported, because the islands average only FSDP's shards. Remove "
+            "the option, or use --pattern sharded."
+        )
     if within.offload:
         raise Incompatible(
             "within.offload=true is not supported, because the islands average their shards on the GPUs. Remove the "

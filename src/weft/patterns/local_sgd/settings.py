@@ -14,6 +14,7 @@ from weft.engine.pattern import Pattern
 from weft.engine.step_options import StepOptions
 from weft.errors import ConfigError
 from weft.patterns.allreduce.pattern import AllReduce
+from weft.patterns.model_parallel.layout import DATA
 from weft.patterns.model_parallel.pattern import Sharded
 from weft.utils.arithmetic import ceil_div
 from weft.utils.fields import option_field
@@ -86,7 +87,7 @@ class LocalSGDOptions(Pattern):
             return facts, workers
         split = self.sharded(workers).split(facts, workers)
         parts = [split.held_part(p) for p in facts.model.params]
-        machines = msgspec.structs.replace(facts.machines, hosts=split.replica_hosts)
+        machines = msgspec.structs.replace(facts.machines, hosts=split.hosts_along(DATA))
         return msgspec.structs.replace(facts.with_model(params=parts), machines=machines), split.layout.data
 
     def fragment_names(self, model: ModelFacts) -> list[list[str]]:

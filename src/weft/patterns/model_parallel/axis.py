@@ -58,7 +58,7 @@ class Axis:
         inner(part)
 
     def after_check(self) -> None:
-        """Free what only the ``split_loss`` check needs, because the optimizer may need that memory."""
+        """Free what only the checks of the split model need, because the optimizer may need that memory."""
 
     # Training
 

@@ -41,7 +41,7 @@ from weft.internals.feature import Feature
 from weft.internals.model_parallel import PIPELINING, SEVERAL_AXES, SHARDING, SPLITTING, TENSOR_PARALLELISM
 from weft.patterns.model_parallel.layout import AXES, PIPELINE, SHARDED, MeshLayout
 from weft.patterns.model_parallel.planning import compatibility, forecast, offloading, plan_notes
-from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
+from weft.patterns.model_parallel.planning.facts import ExpertFacts, PipelineFacts, TensorFacts
 from weft.patterns.model_parallel.planning.model_split import ModelSplit
 from weft.patterns.model_parallel.planning.schedule.choose import describe_schedule
 from weft.patterns.model_parallel.planning.schedule.schedules import find
@@ -243,7 +243,7 @@ class SplitCosts(CostModel[SplitPattern]):
         return ""
 
     def rescaled(self, facts: Facts, ratio: float) -> Facts:
-        measured = (TensorFacts.find(facts), PipelineFacts.find(facts))
+        measured = (TensorFacts.find(facts), PipelineFacts.find(facts), ExpertFacts.find(facts))
         return super().rescaled(facts, ratio).with_family(*(each.scaled(ratio) for each in measured if each))
 
     def can_predict_time(self, facts: Facts, config: Config) -> bool:
@@ -329,7 +329,8 @@ class SplitWorkload(Workload[SplitPattern]):
         return pipeline.microbatches if pipeline else None
 
     def splits_layers(self, workers: int) -> bool:
-        return self.pattern.layout(workers).tensor > 1
+        layout = self.pattern.layout(workers)
+        return layout.tensor > 1 or layout.experts > 1
 
     def shards_parameters(self, workers: int) -> bool:
         return self.pattern.layout(workers).shards_parameters
@@ -339,6 +340,11 @@ class SplitWorkload(Workload[SplitPattern]):
         return pipeline is None or pipeline.runs_in_eval_mode
 
     def why_random_numbers_differ(self, facts: Facts) -> str:
+        if ExpertFacts.of(facts).is_random:
+            return (
+                "The experts use random numbers (dropout), which the worker that holds them draws for all tokens. A "
+                "single process cannot reproduce that. Compare without randomness in the experts."
+            )
         pipeline = PipelineFacts.find(facts)
         if not (pipeline and pipeline.chunks):
             return ""

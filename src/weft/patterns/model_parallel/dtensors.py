@@ -45,6 +45,14 @@ def num_copies(tensor: Tensor, world: int) -> int:
     return world // math.prod(size for size, placement in sizes if not placement.is_replicate())
 
 
+def sharded_axes(tensor: Tensor) -> list[str]:
+    """Name the mesh axes along which the workers hold different parts of ``tensor``."""
+    if not isinstance(tensor, DTensor):
+        return []
+    placements = zip(tensor.device_mesh.mesh_dim_names or (), tensor.placements, strict=True)
+    return [axis for axis, placement in placements if not placement.is_replicate()]
+
+
 def placed_like(part: Tensor, like: Tensor) -> Tensor:
     """Wrap the local shard ``part`` in a DTensor with the placements of ``like``, if ``like`` is a DTensor."""
     if not isinstance(like, DTensor):

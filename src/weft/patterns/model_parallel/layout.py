@@ -4,6 +4,9 @@ From innermost to outermost, the axes are ``tensor`` (communicates within each b
 pass), ``pipeline`` (at stage boundaries) and ``data`` (once per step). Ranks are consecutive along the innermost axis,
 so the workers that communicate most tend to share a host. ``pipeline`` and ``data`` can swap places, because a stage's
 activations are often smaller than its gradients.
+
+The experts of a mixture of experts have a second mesh over the same workers. Consecutive ranks divide them along its
+``experts`` axis, and each such group holds one copy of them.
 """
 
 from __future__ import annotations
@@ -18,6 +21,9 @@ PIPELINE = "pipeline"
 SHARDED = "sharded"
 TENSOR = "tensor"
 AXES = (DATA, PIPELINE, SHARDED, TENSOR)  # outermost first, in the default order
+EXPERTS = "experts"
+EXPERT_COPIES = "expert copies"
+EXPERT_AXES = (EXPERT_COPIES, EXPERTS)  # outermost first
 #: Metadata of the ``sequence`` option, shared by the patterns that support tensor parallelism.
 SEQUENCE = {
     "doc": (
@@ -37,6 +43,7 @@ class MeshLayout:
     Args:
         outermost: The axis whose coordinate changes least often with the rank. The others keep their default order.
         offloads: Whether the shards stay in host memory. FSDP then runs even on a ``sharded`` axis with one worker.
+        experts: The number of workers that divide the experts among them. It divides ``sharded``.
     """
 
     data: int = 1
@@ -45,10 +52,12 @@ class MeshLayout:
     tensor: int = 1
     outermost: str = DATA
     offloads: bool = False
+    experts: int = 1
 
     def __str__(self) -> str:
         """Format the axes in use, for example "data=2 x tensor=2". Stored runs identify their layout by this text."""
-        return " x ".join(f"{axis}={n}" for axis, n in self.sizes.items() if n > 1) or "one worker"
+        text = " x ".join(f"{axis}={n}" for axis, n in self.sizes.items() if n > 1) or "one worker"
+        return f"{text}, {EXPERTS}={self.experts}" if self.experts > 1 else text
 
     @property
     def sizes(self) -> dict[str, int]:
@@ -56,7 +65,26 @@ class MeshLayout:
         axes = [self.outermost, *(axis for axis in AXES if axis != self.outermost)]
         return {axis: getattr(self, axis) for axis in axes}
 
+    @property
+    def expert_sizes(self) -> dict[str, int]:
+        """The size of each axis of the experts' mesh, outermost first."""
+        return {EXPERT_COPIES: self.world // self.experts, EXPERTS: self.experts}
+
+    def _mesh_with(self, *axes: str) -> dict[str, int]:
+        return self.sizes if set(axes).isdisjoint(EXPERT_AXES) else self.expert_sizes
+
+    def size_of(self, axis: str) -> int:
+        return self._mesh_with(axis)[axis]
+
+    def carrier_of(self, axis: str) -> str:
+        """Return the axis whose communication groups ``axis`` uses. Axes with the same workers share them."""
+        if self.experts < self.sharded:
+            return axis
+        return {EXPERTS: SHARDED, EXPERT_COPIES: DATA}.get(axis, axis)
+
     def uses(self, axis: str) -> bool:
+        if axis in EXPERT_AXES:
+            return self.experts > 1 and self.carrier_of(axis) != DATA
         return self.sizes[axis] > 1 or (axis == SHARDED and self.offloads)
 
     @property
@@ -79,7 +107,7 @@ class MeshLayout:
 
     def place(self, rank: int) -> dict[str, int]:
         """Return the coordinate of ``rank`` on each axis."""
-        places = {}
+        places = dict(zip(EXPERT_AXES, divmod(rank, self.experts), strict=True)) if self.experts > 1 else {}
         for axis, n in reversed(self.sizes.items()):
             rank, places[axis] = divmod(rank, n)
         return places
@@ -90,13 +118,13 @@ class MeshLayout:
 
     def groups(self, axis: str) -> list[tuple[int, ...]]:
         """Return the groups of ranks that differ only along ``axis``, each ordered by that coordinate."""
-        offsets = self.ranks_at({other: [0] for other in AXES if other != axis})
+        offsets = self.ranks_at({other: [0] for other in self._mesh_with(axis) if other != axis})
         return [tuple(first + offset for offset in offsets) for first in self.ranks_at({axis: [0]})]
 
     def ranks_at(self, coordinates: Mapping[str, Sequence[int]]) -> tuple[int, ...]:
         """Return the ranks with the given ``coordinates`` on some axes, and any on the others."""
         ranks = [0]
-        for axis, n in self.sizes.items():
+        for axis, n in self._mesh_with(*coordinates).items():
             ranks = [rank * n + k for rank in ranks for k in coordinates.get(axis, range(n))]
         return tuple(ranks)
 

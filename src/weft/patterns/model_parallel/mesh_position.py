@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from weft.comm.link import Link, SoloLink
 from weft.engine.context import Context
-from weft.patterns.model_parallel.layout import DATA, PIPELINE, TENSOR, MeshLayout
-from weft.patterns.model_parallel.planning.facts import PipelineFacts
+from weft.patterns.model_parallel.layout import DATA, EXPERT_COPIES, PIPELINE, TENSOR, MeshLayout
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, expert_parameters
 from weft.patterns.model_parallel.planning.schedule_choice import ChosenPipeline
 
 
@@ -31,6 +31,7 @@ class MeshPosition:
         self._solo = SoloLink()
         self.device = ctx.device
         self.uses = PipelineFacts.of(ctx.facts).uses if chosen is not None else {}
+        self.expert_params = expert_parameters(ctx.facts) if layout.experts > 1 else set()
 
     @property
     def reports(self) -> bool:
@@ -44,19 +45,23 @@ class MeshPosition:
 
     def link_on(self, axis: str) -> Link:
         """Return this worker's link along ``axis``."""
-        size = getattr(self.layout, axis)
+        size = self.layout.size_of(axis)
         if size == 1:
             return self._solo
         if size == self.layout.world:
             return self.link
-        return self.groups[axis]
+        return self.groups[self.layout.carrier_of(axis)]
 
     def replicas_of(self, name: str) -> Link:
         """Return the link to the other replicas of this worker's shard of the parameter or buffer ``name``.
 
         A parameter's gradient is summed over this link. Tensors with the same replicas must get the same object.
         """
-        return self.link_on(DATA)
+        return self.link_on(EXPERT_COPIES if name in self.expert_params else DATA)
+
+    def is_summed_in_backward(self, name: str) -> bool:
+        """Return True if the backward pass already sums the gradient of ``name`` over its replicas."""
+        return self.is_hybrid and name not in self.expert_params
 
     def holders(self, name: str) -> list[int]:
         """Return the pipeline ranks that hold the parameter or buffer ``name``, in ascending order."""

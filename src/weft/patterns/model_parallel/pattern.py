@@ -38,6 +38,10 @@ OUTERMOST = (
 )
 
 
+def list_divisors(number: int) -> str:
+    return ", ".join(str(n) for n in range(1, number + 1) if number % n == 0)
+
+
 @dataclass(frozen=True)
 class Sharded(SplitPattern):
     """Fully sharded data parallelism (FSDP).
@@ -53,6 +57,8 @@ class Sharded(SplitPattern):
         compress: Codec for the gradients that replicas exchange. It requires ``replicas`` of 2 or more.
         offload: Whether to keep the parameters, gradients and optimizer state in host memory, and step the optimizer on
             the CPU. It requires GPUs, and also works with one worker.
+        experts: Number of workers that divide the experts of a mixture of experts among them (expert parallelism).
+            Tokens are sent to the experts, which are never gathered. It must divide ``workers / replicas``.
 
     Raises:
         ConfigError: If an option is invalid, or if ``compress`` cannot be used.
@@ -86,11 +92,20 @@ class Sharded(SplitPattern):
     offload: bool = option_field(
         False, "Keep parameters, gradients and optimizer state in host memory. This saves GPU memory, and is slower."
     )
+    experts: int = option_field(
+        1, "Number of workers that divide the experts of a mixture of experts. Tokens are sent instead of the experts."
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self._at_least_one("replicas", "one copy of the model")
+        self._at_least_one("experts", "no expert parallelism")
         check_codec(self.compress, "replicas", self.replicas)
+        if self.offload and self.experts > 1:
+            raise Incompatible(
+                f"experts={self.experts} is not supported with offload=true, because only FSDP's gathers copy "
+                "parameters to the GPU, and these experts are never gathered. Remove one of the two options."
+            )
         if self.offload and self.compress != NONE:
             raise Incompatible(
                 f"compress={self.compress} is not supported with offload=true, because the codec would keep the "
@@ -99,12 +114,17 @@ class Sharded(SplitPattern):
 
     def layout(self, workers: int) -> MeshLayout:
         if workers % self.replicas:
-            fit = [n for n in range(1, workers + 1) if workers % n == 0]
             raise ConfigError(
                 f"replicas={self.replicas} does not divide the number of workers ({workers}). Use one of "
-                f"{', '.join(map(str, fit))}."
+                f"{list_divisors(workers)}."
             )
-        return MeshLayout(data=self.replicas, sharded=workers // self.replicas, offloads=self.offload)
+        sharded = workers // self.replicas
+        if sharded % self.experts:
+            raise ConfigError(
+                f"experts={self.experts} does not divide the number of workers that shard one replica ({sharded}). "
+                f"Use one of {list_divisors(sharded)}."
+            )
+        return MeshLayout(data=self.replicas, sharded=sharded, offloads=self.offload, experts=self.experts)
 
     @property
     def codec(self) -> str:

@@ -25,6 +25,7 @@ from weft.engine.facts import (
 )
 from weft.engine.machines import Machines
 from weft.engine.model.devices import DeviceChoice, fallback_warning
+from weft.engine.model.experts import count_experts, find_experts
 from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE
 from weft.engine.optimizers.step_memory import step_temporaries
@@ -116,6 +117,7 @@ def model_facts(trial: TriedTask, setup: ModelSetup) -> ModelFacts:
         buffers=buffer_facts(trial),
         casting=setup.casting,
         has_batch_norm=has_batch_norm(trial.model),
+        experts=expert_counts(setup),
         initial_values=setup.initial_values,
         layers=setup.layers,
         build=setup.build,
@@ -186,6 +188,12 @@ def param_facts(setup: ModelSetup, sparse: Collection[str]) -> list[ParamFact]:
         ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in setup.params, n in sparse)
         for n, p in abridgement.full_size(setup.model.named_parameters()).items()
     ]
+
+
+def expert_counts(setup: ModelSetup) -> dict[str, int]:
+    abridgement = Abridgement.of(setup.model)
+    found = find_experts(setup.model)
+    return {name: count_experts(found[abridgement.source(name)]) for name in abridgement.extend(found)}
 
 
 def buffer_facts(trial: TriedTask) -> list[BufferFact]:

@@ -34,7 +34,7 @@ class AxisPlan(ABC):
     def __init__(self, split: ModelSplit) -> None:
         self.split = split
         self.facts = split.facts
-        self.size = split.layout.sizes[self.name]
+        self.size = split.layout.size_of(self.name)
 
     def check(self) -> None:
         """Raise Incompatible if the axis does not support the task."""
@@ -78,7 +78,7 @@ class AxisPlan(ABC):
 
     def groups(self) -> Iterator[CommGroup]:
         """Yield the communication groups, apart from that of all workers."""
-        if self.size < self.split.layout.world:
+        if self.size < self.split.layout.world and self.split.layout.carrier_of(self.name) == self.name:
             for ranks in self.split.layout.groups(self.name):
                 yield CommGroup(self.name, ranks, self.buffer_bytes)
 
@@ -87,7 +87,7 @@ class AxisPlan(ABC):
         return ()
 
     def link_plan(self, members: str, what: str, nbytes: int, transport: str) -> LinkPlan:
-        group = WORLD if self.size == self.split.layout.world else self.name
+        group = WORLD if self.size == self.split.layout.world else self.split.layout.carrier_of(self.name)
         if transport == HIERARCHICAL and group != WORLD and not self.split.spans_hosts(self.name):
             transport = "shm"
         return LinkPlan(members=members, transport=transport, bytes_per_step=nbytes, what=what, group=group)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from weft.config import Config
 from weft.engine.option_checks import OTHER_WRITES, WRITE_IN_PLACE, check_accumulate, check_autocast
 from weft.errors import Incompatible
-from weft.patterns.model_parallel.layout import PIPELINE, SHARDED
+from weft.patterns.model_parallel.layout import EXPERT_COPIES, PIPELINE, SHARDED
 from weft.patterns.model_parallel.planning import offloading
 from weft.patterns.model_parallel.planning.forecast import axes_of
 from weft.patterns.model_parallel.planning.model_split import ModelSplit, trainable
@@ -43,7 +43,7 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
         )
     for axis in axes_of(split):
         axis.check()
-    if facts.optimizer.is_random and layout.sharded < config.workers:
+    if facts.optimizer.is_random and (layout.sharded < config.workers or layout.uses(EXPERT_COPIES)):
         raise Incompatible(
             f"{facts.optimizer.name} samples random numbers in each step. The layout {layout} keeps copies of some "
             "parameters on several workers, and those copies would diverge. Use --pattern sharded, or --pattern "

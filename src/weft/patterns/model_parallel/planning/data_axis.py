@@ -57,31 +57,36 @@ def check_codec(compress: str, copies: str, number: int) -> None:
 
 class ReplicaPlan(AxisPlan):
     name = DATA
+    part = "part"  # what the plan calls that which the workers have in common
+
+    def summed(self, params: Sequence[ParamFact]) -> list[ParamFact]:
+        """Return the parameters whose gradients are summed along this axis."""
+        return [p for p in trainable(params) if self.split.replica_axis(p.name) == self.name]
 
     @property
     def buffer_bytes(self) -> int:
-        return self.split.held_trainable_bytes
+        return max(self.split.held_bytes(self.summed(params)) for params in self.split.params_by_pipeline_rank)
 
     def compression(self, params: Sequence[ParamFact]) -> CompressionPlan:
         """Return the compression plan for one worker's shards of ``params``."""
         split = self.split
-        parts = [split.held_part(p) for p in trainable(params) if p.name not in split.duplicated_params]
+        parts = [split.held_part(p) for p in self.summed(params) if p.name not in split.duplicated_params]
         why = "each worker's optimizer keeps the momentum of its own shard"
         optimizer = replace(self.facts.optimizer, momentum=None, why_no_momentum=why)
-        return CompressionPlan(split.codec, parts, optimizer, split.replica_hosts, split.reduces_chunks)
+        return CompressionPlan(split.codec, parts, optimizer, split.hosts_along(self.name), split.reduces_chunks)
 
     def memory(self, params: Sequence[ParamFact], transport: str) -> dict[str, int]:
         memory = {}
         if self.split.codec != NONE:
             memory["error feedback"] = self.compression(params).kept_bytes()
         if not (self.split.sums_in_place(transport) or self.split.layout.offloads):
-            memory["gradients"] = self.split.held_bytes(trainable(params))  # the flat buffers
+            memory["gradients"] = self.split.held_bytes(self.summed(params))  # the flat buffers
         return memory
 
     def traffic(self, params: Sequence[ParamFact], bytes_for: BytesFor, transport: str, steps: int = 0) -> Traffic:
         """Return the traffic after a codec's warm-up, or its mean over the first ``steps`` steps."""
         split = self.split
-        trained = dense(trainable(params))
+        trained = dense(self.summed(params))
         if split.sums_in_place(transport):
             bytes_for = ring_all_reduce_bytes
         if split.codec == NONE:
@@ -92,13 +97,13 @@ class ReplicaPlan(AxisPlan):
         return Traffic(self.compression(params).bytes_sent(uncompressed, self.size, bytes_for, transport, steps), 1)
 
     def links(self, config: Config, bytes_for: BytesFor, transport: str) -> Iterator[LinkPlan]:
-        what = f"gradients ({', '.join(self.facts.model.gradient_bytes)}) of that part"
+        what = f"gradients ({', '.join(self.facts.model.gradient_bytes)}) of that {self.part}"
         if self.split.codec != NONE:
             what += f", compressed by {self.split.codec} except for small tensors"
         steps = config.total_steps(self.facts.data.train_examples)
         for params in self.split.params_by_pipeline_rank:
             nbytes = self.traffic(params, bytes_for, transport, steps).nbytes
-            yield self.link_plan(f"{self.size} workers that hold the same part", what, nbytes, transport)
+            yield self.link_plan(f"{self.size} workers that hold the same {self.part}", what, nbytes, transport)
 
     def notes(self) -> Iterator[str]:
         split = self.split

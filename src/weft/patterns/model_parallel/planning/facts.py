@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 
 import msgspec
 from msgspec.structs import replace
 
-from weft.engine.facts import LOGITS_GRADIENTS, FamilyFacts, ParamFact, StepProfile
+from weft.engine.facts import LOGITS_GRADIENTS, Facts, FamilyFacts, ParamFact, StepProfile
+from weft.utils.arithmetic import ceil_div
 from weft.utils.name_lists import summarize_names
 
 
@@ -28,13 +30,60 @@ class ShardingFacts(FamilyFacts, frozen=True, kw_only=True):
         return [replace(p, dtype=self.gather_dtype, nbytes=p.nbytes // 2) if p.name in names else p for p in params]
 
 
+class ExpertCall(msgspec.Struct, frozen=True, kw_only=True):
+    """The calls of one module of experts for a local batch, in its forward pass or in a recomputation."""
+
+    experts: int
+    top_k: int
+    tokens: float
+    token_bytes: int  # of one token
+    round_trip_bytes: int  # for one token and one other worker, in both directions and including any backward pass
+    collectives: int
+    is_recomputation: bool
+    repeats: int  # the number of modules that this one stands for
+
+    def receivers(self, workers: int) -> float:
+        """Return the expected number of ``workers`` that hold one of a token's experts, if it chooses at random."""
+        others = self.experts - self.experts // workers
+        top_k = min(self.top_k, self.experts)
+        return workers * (1 - math.comb(others, top_k) / math.comb(self.experts, top_k))
+
+
+class ExpertFacts(FamilyFacts, frozen=True, kw_only=True):
+    """Which of the modules in ``ModelFacts.experts`` keep their experts in place, and how they are called."""
+
+    excluded: dict[str, str] = {}  # the other modules, with the reason
+    calls: list[ExpertCall] = []
+    is_random: bool = False  # the experts draw random numbers
+
+    def scaled(self, ratio: float) -> ExpertFacts:
+        """Return the costs for a local batch of ``ratio`` times as many examples."""
+        return replace(self, calls=[replace(call, tokens=ratio * call.tokens) for call in self.calls])
+
+
+def expert_modules(facts: Facts) -> list[str]:
+    """Name the modules whose experts the option ``experts`` divides among the workers."""
+    excluded = ExpertFacts.of(facts).excluded
+    return [name for name in facts.model.experts if name not in excluded]
+
+
+def expert_parameters(facts: Facts) -> set[str]:
+    prefixes = tuple(f"{name}." for name in expert_modules(facts))
+    return {p.name for p in facts.model.params if p.name.startswith(prefixes)}
+
+
+def fills_all_workers(experts: int, workers: int) -> bool:
+    """Return True if no worker is left without an expert. As in ``torch.chunk``, only the last ones may get fewer."""
+    return (workers - 1) * ceil_div(experts, workers) < experts
+
+
 class TensorFacts(FamilyFacts, frozen=True, kw_only=True):
     """How a model is sharded for tensor parallelism, as found by a dry run.
 
     See tensor/partition_plan.py.
     """
 
-    styles: dict[str, str]  # by module: column, row, embedding, head, unpaired
+    styles: dict[str, str]  # by module: column, row, embedding, head, experts, unpaired
     dims: dict[str, dict[str, int]] = {}  # by module: the sharded dimension of each weight, by its path in the module
     parameters: list[str]  # the sharded parameters
     within: list[str] = []  # unsharded parameters whose gradients are sharded or still need to be summed
@@ -51,6 +100,7 @@ class TensorFacts(FamilyFacts, frozen=True, kw_only=True):
     sequence_sharded_modules: list[str] = []  # row-parallel modules whose output is sharded along dimension -2
     entered: list[str] = []  # blocks that may receive a full input and continue with sequence shards
     sequence_gather_blocks: list[str] = []  # the sequence is gathered after them
+    sparse_layers: list[str] = []  # modules that route tokens to experts, and get the full sequence
 
     def scaled(self, ratio: float) -> TensorFacts:
         """Return the costs for a local batch of ``ratio`` times as many examples."""
@@ -95,6 +145,7 @@ class TensorFacts(FamilyFacts, frozen=True, kw_only=True):
             "row": "Row-parallel",
             "embedding": "Embeddings split by rows",
             "head": "Head split by classes",
+            "experts": "Whole experts on each worker",
             "unpaired": "Split unpaired, with full activations and up to two collectives per weight",
         }
         result = [f"{words[style]}: {summarize_names(names)}." for style, names in by_style.items()]
@@ -105,10 +156,10 @@ class TensorFacts(FamilyFacts, frozen=True, kw_only=True):
                 'scaled_dot_product_attention (attn_implementation="sdpa"), or wrap the call in '
                 "torch.distributed.tensor.experimental.local_map."
             )
-        if self.sequence_sharded_modules:
+        if self.entered:
             result.append(
                 "Sequence-parallel between row and column layers: the outputs of "
-                f"{summarize_names(self.sequence_sharded_modules)}, "
+                f"{summarize_names([*self.sequence_sharded_modules, *self.sparse_layers])}, "
                 f"gathered again after {summarize_names(self.sequence_gather_blocks)}."
             )
         return result

@@ -11,6 +11,7 @@ from weft.engine.pattern import CommGroup
 from weft.patterns.model_parallel.planning import offloading
 from weft.patterns.model_parallel.planning.axis_plan import AxisPlan, bookkeeping_bytes
 from weft.patterns.model_parallel.planning.data_axis import ReplicaPlan
+from weft.patterns.model_parallel.planning.expert_axes import ExpertCopiesPlan, ExpertPlan
 from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
 from weft.patterns.model_parallel.planning.model_split import ModelSplit, dense, trainable
 from weft.patterns.model_parallel.planning.pipeline_axis import PipelinePlan
@@ -19,7 +20,15 @@ from weft.patterns.model_parallel.planning.sharding_axis import ShardingPlan
 from weft.patterns.model_parallel.planning.tensor_axis import TensorPlan
 from weft.plan import LinkPlan
 
-AXIS_PLANS: tuple[type[AxisPlan], ...] = (TensorPlan, ShardingPlan, PipelinePlan, ReplicaPlan)  # innermost first
+#: Innermost first.
+AXIS_PLANS: tuple[type[AxisPlan], ...] = (
+    TensorPlan,
+    ExpertPlan,
+    ShardingPlan,
+    PipelinePlan,
+    ExpertCopiesPlan,
+    ReplicaPlan,
+)
 #: Between hosts whose only core also sends, pipelines of transformers took 0.9-1.2x their simulated step.
 PIPELINE_SLOWDOWN = 1.1
 SIMILAR_ROOMS = 1.1  # amounts of free memory that differ by less than this factor count as equal
@@ -76,6 +85,11 @@ def _bytes_among_all(split: ModelSplit, bytes_for: BytesFor) -> int:
     model = split.facts.model
     workers = split.layout.world
     return bytes_for(8 * tail_numel(workers, len(trainable(model.params))) + model.running_bytes, workers)
+
+
+def payload_bytes(split: ModelSplit) -> int:
+    """Estimate what one worker sends per step along all axes, without a transport's overhead."""
+    return sum(axis.payload_bytes() for axis in communicating_axes(split))
 
 
 def network_bytes(split: ModelSplit) -> int:

@@ -14,8 +14,8 @@ import msgspec
 from weft.codecs.spec import NONE
 from weft.config import PipelineChoice
 from weft.engine.facts import Facts, ParamFact
-from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, MeshLayout
-from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
+from weft.patterns.model_parallel.layout import DATA, EXPERT_COPIES, PIPELINE, SHARDED, MeshLayout
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts, expert_parameters
 from weft.patterns.model_parallel.planning.schedule_choice import (
     ChosenPipeline,
     PipelineOptions,
@@ -88,9 +88,17 @@ class ModelSplit:
         return [[p for p in params if rank in holders[p.name]] for rank in range(self.layout.pipeline)]
 
     @cached_property
-    def replica_hosts(self) -> list[list[int]]:
-        """The workers that hold the same part as worker 0, by host."""
-        group = set(self.layout.groups(DATA)[0])
+    def expert_params(self) -> set[str]:
+        """The names of the parameters that are divided by expert, and are never gathered."""
+        return expert_parameters(self.facts) if self.layout.experts > 1 else set()
+
+    def replica_axis(self, name: str) -> str:
+        """Return the axis along which the workers hold the same shard of the parameter ``name``."""
+        return self.layout.carrier_of(EXPERT_COPIES) if name in self.expert_params else DATA
+
+    def hosts_along(self, axis: str) -> list[list[int]]:
+        """Return the group of worker 0 along ``axis``, by host."""
+        group = set(self.layout.groups(axis)[0])
         return [sorted(group.intersection(ranks)) for ranks in self.facts.machines.hosts if not group.isdisjoint(ranks)]
 
     @cached_property
@@ -125,7 +133,8 @@ class ModelSplit:
 
     def sums_in_place(self, transport: str) -> bool:
         """Return True if there are several replicas, and they sum their gradients without a second copy."""
-        return self.layout.data > 1 and transport == "nccl" and self.codec == NONE
+        has_replicas = self.layout.data > 1 or self.layout.uses(EXPERT_COPIES)
+        return has_replicas and transport == "nccl" and self.codec == NONE
 
     # One worker's part of a parameter
 
@@ -142,7 +151,9 @@ class ModelSplit:
 
     def _divisions(self, p: ParamFact) -> Iterator[tuple[int, int]]:
         """Yield the dimension and the number of parts, for each axis that divides ``p``."""
-        if not p.sparse:
+        if p.name in self.expert_params:
+            yield 0, self.layout.experts
+        elif not p.sparse:
             yield 0, self.layout.sharded
         if p.name in self._tensor_dims:
             yield self._tensor_dims[p.name], self.layout.tensor

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 from weft.codecs.selection import format_size
 from weft.engine.facts import LARGE_BYTES, BuildFacts
-from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
+from weft.patterns.model_parallel.layout import DATA, EXPERTS, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.planning import offloading
 from weft.patterns.model_parallel.planning.facts import ShardingFacts, TensorFacts
-from weft.patterns.model_parallel.planning.forecast import axes_of, network_bytes
+from weft.patterns.model_parallel.planning.forecast import axes_of, network_bytes, payload_bytes
 from weft.patterns.model_parallel.planning.model_split import DEFAULT_PIPELINE_OPTIONS, ModelSplit
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import summarize_names
@@ -31,6 +31,8 @@ def notes(split: ModelSplit) -> list[str]:
         *by_axis.pop(TENSOR, ()),
         *_held_parameters(split),
         *offloading.notes(split),
+        *by_axis.pop(EXPERTS, ()),
+        *_expert_traffic(split),
         *by_axis.pop(SHARDED, ()),
         *_initialization(split),
         *(note for remaining in by_axis.values() for note in remaining),
@@ -104,6 +106,19 @@ def _axis_order(split: ModelSplit) -> Iterator[str]:
         yield (
             f"With -o outermost={other}, a worker would send about {format_size(other_bytes)} per step between hosts "
             f"instead of {format_size(nbytes)}."
+        )
+
+
+def _expert_traffic(split: ModelSplit) -> Iterator[str]:
+    if split.layout.experts == 1:
+        return
+    sharding = ShardingFacts.of(split.facts)
+    nbytes = payload_bytes(split)
+    gathering = replace(split, layout=replace(split.layout, experts=1))
+    if sharding.block_bytes and (other_bytes := payload_bytes(gathering)) < nbytes:
+        yield (
+            f"Without the option experts, a worker would send about {format_size(other_bytes)} per step instead of "
+            f"{format_size(nbytes)}, because the tokens of a micro-batch outweigh the experts."
         )
 
 

@@ -29,6 +29,9 @@ class ShardingPlan(AxisPlan):
     def sharding(self) -> ShardingFacts:
         return ShardingFacts.of(self.facts)
 
+    def _gathered(self, params: Sequence[ParamFact]) -> list[ParamFact]:
+        return [p for p in dense(params) if p.name not in self.split.expert_params]
+
     def _by_block(self, params: Sequence[ParamFact]) -> list[list[ParamFact]]:
         """Return ``params`` for each block that has some of them."""
         outside = set(self.sharding.used_outside)
@@ -50,6 +53,7 @@ class ShardingPlan(AxisPlan):
         next all-gather in flight, and several small blocks in each direction.
         """
         split = self.split
+        params = self._gathered(params)
         in_blocks, largest, rest = self._sizes(self.sharding.as_gathered(params))
         all_gradients, block_gradients, rest_gradients = self._sizes(trainable(params))
         gathered = largest if split.reshard_after_forward else in_blocks
@@ -67,7 +71,7 @@ class ShardingPlan(AxisPlan):
     def traffic(self, params: Sequence[ParamFact], bytes_for: BytesFor, transport: str) -> Traffic:
         bytes_for, transport = bypassing_link(bytes_for, transport)
         split = self.split
-        params = dense(params)
+        params = self._gathered(params)
         gathered = self.sharding.as_gathered(params)
         passes = self.facts.passes_per_step(split.accumulate)
         gathers = 2 if split.reshard_after_forward else 1
@@ -102,7 +106,8 @@ class ShardingPlan(AxisPlan):
             transport = pipelined_transport(transport, config.link)
         is_twice = self.split.reshard_after_forward and self.sharding.block_bytes
         when = "before forward and again before backward" if is_twice else "once"
-        dtypes = ", ".join(sorted({p.dtype for p in self.sharding.as_gathered(self.facts.model.params)}))
+        gathered = self.sharding.as_gathered(self._gathered(self.facts.model.params))
+        dtypes = ", ".join(sorted({p.dtype for p in gathered}))
         link = self.link_plan(
             members=f"{self.size} workers that shard one replica",
             what=f"parameters ({dtypes}), gathered {when}; gradients",

@@ -11,9 +11,10 @@ from weft.engine.preflight.few_examples import few_examples
 from weft.engine.preflight.tried_task import TriedTask
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.base import SplitPattern
-from weft.patterns.model_parallel.layout import PIPELINE, SHARDED, TENSOR, MeshLayout
+from weft.patterns.model_parallel.layout import EXPERTS, PIPELINE, SHARDED, TENSOR, MeshLayout
 from weft.patterns.model_parallel.pipeline.random_skips import check_fixed_blocks
-from weft.patterns.model_parallel.preflight import pipeline_axis, sharding_axis, tensor_axis
+from weft.patterns.model_parallel.planning.facts import expert_parameters
+from weft.patterns.model_parallel.preflight import expert_axis, pipeline_axis, sharding_axis, tensor_axis
 from weft.patterns.model_parallel.preflight.optimizer_scope import check_independent_updates
 from weft.patterns.model_parallel.preflight.parameter_checks import (
     check_frozen,
@@ -24,8 +25,13 @@ from weft.patterns.model_parallel.preflight.split_trial import SplitTrial
 from weft.patterns.model_parallel.preflight.trial_model import SplitModelBuilder
 from weft.patterns.model_parallel.tensor.external_kernels import guard_addresses
 
-#: In this order, because the stages depend on the tensor-parallel plan.
-AXIS_PREFLIGHTS = {SHARDED: sharding_axis.learn, TENSOR: tensor_axis.learn, PIPELINE: pipeline_axis.learn}
+#: In this order, because FSDP's blocks omit the divided experts, and the stages depend on the tensor-parallel plan.
+AXIS_PREFLIGHTS = {
+    EXPERTS: expert_axis.learn,
+    SHARDED: sharding_axis.learn,
+    TENSOR: tensor_axis.learn,
+    PIPELINE: pipeline_axis.learn,
+}
 
 model_builder = SplitModelBuilder
 
@@ -63,7 +69,9 @@ def check_optimizer(tried: TriedTask, facts: Facts, layout: MeshLayout) -> None:
     if layout.tensor > 1:
         guard_addresses()  # the optimizer may have kernels too
     if layout.shards_parameters:
-        check_sharded_optimizer(task, model, max(layout.tensor, layout.sharded), tried.step.sparse, layout.offloads)
+        degree = max(layout.tensor, layout.sharded)
+        experts = expert_parameters(facts) if layout.experts > 1 else ()
+        check_sharded_optimizer(task, model, degree, tried.step.sparse, layout.offloads, experts)
     if layout.pipeline > 1:
         check_frozen(task, model)
         check_independent_updates(task, model)

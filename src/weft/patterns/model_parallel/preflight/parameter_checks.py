@@ -20,6 +20,7 @@ from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters, replaced_parameters
 from weft.errors import Incompatible, WeftError
 from weft.patterns.model_parallel.dtensors import ReadFullValues, local, placed_like
+from weft.patterns.model_parallel.layout import EXPERTS
 from weft.patterns.model_parallel.simulated_peers import SimulatedPeers
 from weft.task import Task
 from weft.utils.tracebacks import one_line
@@ -28,9 +29,19 @@ STEPS = 2  # some optimizers create their state in the first step and use it in 
 
 
 def check_sharded_optimizer(
-    task: Task, model: nn.Module, degree: int, sparse: Collection[str], offloads: bool = False
+    task: Task,
+    model: nn.Module,
+    degree: int,
+    sparse: Collection[str],
+    offloads: bool = False,
+    experts: Collection[str] = (),
 ) -> None:
-    """Raise Incompatible if the optimizer fails on DTensors with ``degree`` shards. ``sparse`` ones are left out."""
+    """Raise Incompatible if the optimizer fails on DTensors with ``degree`` shards.
+
+    Args:
+        sparse: The names of the parameters that are not sharded.
+        experts: The names of the parameters that are on the experts' mesh.
+    """
     optimizer = build_optimizer(task, optimizer_parameters(model))
     if offloads and any(group.get("capturable") for group in optimizer.param_groups):
         raise Incompatible(
@@ -43,7 +54,10 @@ def check_sharded_optimizer(
     with process_groups(SimulatedPeers(degree)):
         mesh = init_device_mesh("cpu" if offloads else next(model.parameters()).device.type, (degree,))
         tables = set(map(model.get_parameter, sparse))
-        cut = {id(p): first_shard(p.detach(), mesh, degree) for p in optimizer_parameters(model) if p not in tables}
+        expert_mesh = init_device_mesh(mesh.device_type, (degree,), mesh_dim_names=(EXPERTS,))
+        meshes = dict.fromkeys(map(model.get_parameter, experts), expert_mesh)
+        sharded = [p for p in optimizer_parameters(model) if p not in tables]
+        cut = {id(p): first_shard(p.detach(), meshes.get(p, mesh), degree) for p in sharded}
         cut |= {id(p): nn.Parameter(p.detach()) for p in tables}
         unused = {cut[id(p)] for p in tables}
         try:
@@ -61,6 +75,8 @@ def check_sharded_optimizer(
             raise
         except Exception as error:  # DTensor can raise any exception type
             lack = "full parameters, but each worker holds only a shard"
+            if experts:
+                lack = "full parameters or one device mesh, but the option experts puts the experts on a second one"
             if offloads:
                 lack = "full parameters or a GPU, but with offload=true it updates shards on the CPU"
             raise Incompatible(

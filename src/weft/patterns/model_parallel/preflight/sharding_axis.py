@@ -9,7 +9,7 @@ from torch import Tensor
 
 from weft.engine.facts import Facts
 from weft.engine.preflight.abridgement import Abridgement
-from weft.patterns.model_parallel.planning.facts import ShardingFacts
+from weft.patterns.model_parallel.planning.facts import ShardingFacts, expert_parameters
 from weft.patterns.model_parallel.preflight.block_usage import trace_usage
 from weft.patterns.model_parallel.preflight.gather_precision import with_half_gathers
 from weft.patterns.model_parallel.preflight.parameter_checks import check_modes
@@ -42,6 +42,8 @@ def plan_gathers(trial: SplitTrial, facts: Facts, loss: Callable[[], Tensor]) ->
     usage = trace_usage(model, trial.blocks, loss, trial.pattern.reshard_after_forward)
     needed = usage.used_outside.union(abridgement.extend(usage.exposed))
     sharded = {p.name for p in facts.model.params if p.shape and not p.sparse}
+    if trial.layout.experts > 1:
+        sharded -= expert_parameters(facts)
     names = {p: name for name, p in model.named_parameters() if name in sharded}
     outside = {p for p, name in names.items() if name in needed}
 

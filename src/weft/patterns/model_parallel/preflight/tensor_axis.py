@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from msgspec.structs import replace
 
 from weft.engine.facts import Facts
-from weft.engine.preflight.tried_task import TriedTask
+from weft.engine.model.experts import find_sparse_layers
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.planning.facts import TensorFacts
+from weft.patterns.model_parallel.preflight.expert_probe import probe_experts
 from weft.patterns.model_parallel.preflight.split_trial import SplitTrial
 from weft.patterns.model_parallel.tensor.dry_run import dry_run
 from weft.patterns.model_parallel.tensor.partition_plan import SequenceParallelRequest
@@ -24,19 +27,30 @@ def learn(trial: SplitTrial, facts: Facts) -> Facts:
                 f"{trial.tried.name}'s model has none. Define blocks(model) on the task, or remove sequence=true."
             )
         ends = blocks if trial.layout.pipeline > 1 else blocks[-1:]  # a stage sends unsharded activations
-        by_sequence = SequenceParallelRequest(blocks, ends)
-    plan = plan_tensor_parallelism(trial.tried, trial.tried.local_batch, trial.layout.tensor, by_sequence, trial.few)
-    return facts.with_family(plan)
+        sparse_layers = find_sparse_layers(trial.tried.model, blocks, facts.model.experts)
+        by_sequence = SequenceParallelRequest(blocks, ends, sparse_layers)
+    return facts.with_family(plan_tensor_parallelism(trial, by_sequence, expert_obstacles(trial, facts)))
+
+
+def expert_obstacles(trial: SplitTrial, facts: Facts) -> dict[str, str]:
+    """Return why each module of experts cannot be split by expert, or "" if it can."""
+    found = probe_experts(trial, facts, trial.layout.tensor)
+    random = dict.fromkeys(found.random, "it draws random numbers, and the workers' generators must stay in step")
+    return dict.fromkeys(facts.model.experts, "") | random | found.obstacles
 
 
 def plan_tensor_parallelism(
-    tried: TriedTask, local_batch: int, degree: int, by_sequence: SequenceParallelRequest | None, few: int
+    trial: SplitTrial, by_sequence: SequenceParallelRequest | None, experts: Mapping[str, str]
 ) -> TensorFacts:
-    """Find the tensor-parallel plan on a micro-batch, and scale its costs to ``local_batch`` examples."""
+    """Find the tensor-parallel plan on a micro-batch, and scale its costs to a local batch."""
+    tried = trial.tried
+    local_batch = tried.local_batch
     examples = min(local_batch, max(2, tried.microbatch))  # DTensor treats a dimension of size 1 specially
     batch = tried.batches.of_size(examples)
-    small_batch = tried.batches.of_size(few) if 1 < few < examples else None
-    plan = learn_tensor(tried.task, tried.model, batch, degree, by_sequence, tried.evaluation.batches, small_batch)
+    small_batch = tried.batches.of_size(trial.few) if 1 < trial.few < examples else None
+    plan = learn_tensor(
+        tried.task, tried.model, batch, trial.layout.tensor, by_sequence, tried.evaluation.batches, small_batch, experts
+    )
     if examples == local_batch:
         return plan
     ratio = local_batch / examples

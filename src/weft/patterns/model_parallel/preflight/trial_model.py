@@ -6,24 +6,22 @@ import copy
 import inspect
 import math
 import threading
-from collections import defaultdict
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Hashable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from fnmatch import fnmatchcase
 from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.utils.parametrize import type_before_parametrizations
 
 from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.engine.facts import LARGE_BYTES, BuildFacts, Casting
-from weft.engine.inspection.object_parts import PLAIN, hooks_of
 from weft.engine.inspection.rng_state import preserve_host_rng
 from weft.engine.model import deferred_init
 from weft.engine.model.batch_placement import place_model
 from weft.engine.model.block_forward import recomputed_blocks
+from weft.engine.model.block_kinds import identical_blocks
 from weft.engine.model.blocks import find_blocks, with_own_parameters
 from weft.engine.model.deferred_init import (
     DeferredInit,
@@ -44,7 +42,6 @@ from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.preflight.parameter_checks import check_hooks
 from weft.task import Task
 from weft.user_code.patching import wrapped
-from weft.utils.name_lists import summarize_names
 from weft.utils.tracebacks import one_line
 
 MAX_WHOLE_BYTES = 64 << 20  # the preflight abridges a model with more bytes of parameters
@@ -218,8 +215,13 @@ def choose_representatives(
         tensor_plan: The task's own plan, which may be empty, or None without tensor parallelism.
         recomputed: The blocks with activation checkpointing, which cannot stand for the others.
     """
+
+    def treatment_of(path: str) -> Hashable:
+        styles = [style for pattern, style in (tensor_plan or {}).items() if fnmatchcase(path, pattern)]
+        return path in recomputed, *styles
+
     representatives = {}
-    for names in identical_blocks(blocks, tensor_plan or {}, recomputed):
+    for names in identical_blocks(blocks, treatment_of):
         block = blocks[names[0]]
         if sum(p.nbytes for p in block.parameters()) < LARGE_BYTES:
             continue
@@ -230,45 +232,3 @@ def choose_representatives(
         for index in range(len(repeats) - len(repeats) % period):
             representatives[repeats[index]] = names[period + index % period]
     return representatives
-
-
-def identical_blocks(
-    blocks: Mapping[str, nn.Module], tensor_plan: Mapping[str, str], recomputed: Collection[str]
-) -> Iterator[list[str]]:
-    """Yield the names of each group of blocks that have the same parent, structure and settings."""
-    by_structure = defaultdict(list)
-    for name, block in blocks.items():
-        structure: list[object] = [summarize_names([f".{name}"]), name in recomputed]
-        for path, module in block.named_modules(prefix=name):
-            styles = [style for pattern, style in tensor_plan.items() if fnmatchcase(path, pattern)]
-            kind = type_before_parametrizations(module)  # each parametrized module has a class of its own
-            structure.append((path.removeprefix(name), kind, len(list(hooks_of(module))), *styles))
-        for path, tensor in all_tensors(block):
-            structure.append((path, tensor.shape, tensor.dtype, tensor.requires_grad))
-        by_structure[tuple(structure)].append(name)
-
-    for names in by_structure.values():
-        settings = [settings_of(blocks[name]) for name in names]
-        keys = {key for each in settings for key in each}
-        # A value that differs in every block is its index, or derived from it, like a drop-path rate.
-        compared = [key for key in keys if len({each.get(key) for each in settings}) < len(names)]
-        by_settings = defaultdict(list)
-        for name, each in zip(names, settings, strict=True):
-            by_settings[tuple(map(each.get, compared))].append(name)
-        yield from by_settings.values()
-
-
-def settings_of(block: nn.Module) -> dict[tuple[str, str], object]:
-    return {
-        (path, key): comparable(value) for path, module in block.named_modules() for key, value in vars(module).items()
-    }
-
-
-def comparable(setting: object) -> object:
-    """Return a hashable form of a module's attribute, such as a stride or an activation function."""
-    try:
-        if isinstance(setting, tuple | list):
-            return tuple(map(comparable, setting))
-        return setting if isinstance(setting, PLAIN) else getattr(setting, "__name__", type(setting))
-    except Exception:
-        return type(setting)

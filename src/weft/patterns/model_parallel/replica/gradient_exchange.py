@@ -155,9 +155,10 @@ class SplitMean(GradientAllReduce):
                 continue
             local_gradient = entry.tensor if isinstance(entry, Dense) else placed_like(torch.zeros_like(local(p)), p)
             gradients[name] = placed_like(views[name], local_gradient) if name in views else local_gradient
-        if self.sums_in_place and not self.mesh_position.is_hybrid:
+        if self.sums_in_place:
+            pending = [n for n in gradients if not self.mesh_position.is_summed_in_backward(n)]
             for link, names in self.summed_over.items():
-                for bucket in bounded_groups([local(gradient) for n, gradient in gradients.items() if n in names]):
+                for bucket in bounded_groups([local(gradients[n]) for n in pending if n in names]):
                     link.all_reduce_on_stream(bucket)
         multiply([local(gradient) for n, gradient in gradients.items() if n not in views], correction)
         return self._for_optimizer(gradients, tables, update.version)

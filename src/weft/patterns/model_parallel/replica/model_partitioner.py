@@ -19,7 +19,7 @@ from weft.comm.process_group_backend import process_groups
 from weft.engine.model.deferred_init import all_tensors, normalized_weights
 from weft.engine.optimizers.parameter_replacement import keeping_attributes
 from weft.patterns.model_parallel.axis import Axis, AxisSetup, chained
-from weft.patterns.model_parallel.layout import PIPELINE, SHARDED, TENSOR
+from weft.patterns.model_parallel.layout import EXPERT_AXES, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
 from weft.patterns.model_parallel.pipeline.axis import PipelineAxis
 from weft.patterns.model_parallel.replica.initial_weights import InitialWeights
@@ -44,8 +44,9 @@ def device_mesh(position: MeshPosition) -> Iterator[DeviceMesh]:
     """Yield a ``DeviceMesh`` over the axes in use, backed by NCCL or by Weft's links."""
     layout = position.layout
     sizes = {axis: size for axis, size in layout.sizes.items() if layout.uses(axis)}
+    axes = [*sizes, *filter(layout.uses, EXPERT_AXES)]
     groups = {
-        next(ranks for ranks in layout.groups(axis) if position.rank in ranks): position.link_on(axis) for axis in sizes
+        next(ranks for ranks in layout.groups(axis) if position.rank in ranks): position.link_on(axis) for axis in axes
     }
     world = position.link
     with nccl_groups(world, groups) if world.transport == "nccl" else process_groups(world, groups):

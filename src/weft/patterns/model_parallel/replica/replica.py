@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, nullcontext
-from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 import torch
 from torch import Tensor
@@ -24,8 +23,9 @@ from weft.engine.training.replica import Replica
 from weft.engine.update import Update, gradient_transforms
 from weft.errors import TaskError
 from weft.machine.resource_usage import release_large_blocks, retain_freed_memory
-from weft.patterns.model_parallel.axis import Axis, AxisSetup, chained
+from weft.patterns.model_parallel.axis import Axis, AxisSetup, chained, nested
 from weft.patterns.model_parallel.base import SplitPattern
+from weft.patterns.model_parallel.block_check.comparison import BlockCheck
 from weft.patterns.model_parallel.dtensors import local, placed_like
 from weft.patterns.model_parallel.layout import DATA, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.mesh_position import MeshPosition
@@ -64,9 +64,8 @@ class SplitReplica(Replica):
         self.split = pattern.split_for(ctx.facts, ctx.config)
         self.layout = self.split.layout
         assert self.layout.pipeline == 1 or self.split.choice, "the workers must follow the launcher's choice"
-        is_hybrid = (
-            self.split.sums_in_place(ctx.link.transport) and self.layout.uses(SHARDED) and not self.has_own_optimizer
-        )
+        has_sharded_replicas = self.layout.data > 1 and self.layout.uses(SHARDED) and not self.has_own_optimizer
+        is_hybrid = has_sharded_replicas and self.split.sums_in_place(ctx.link.transport)
         self.has_axes = ctx.link.world > 1 or self.layout.offloads
         self.mesh_position = MeshPosition(ctx, self.layout, self.split.chosen, is_hybrid)
         self.sliced_state = SlicedState(self.mesh_position, ctx.facts.model.params)
@@ -139,11 +138,17 @@ class SplitReplica(Replica):
             position, model, deferred, ctx.facts.machines.per_host or ctx.world, ctx.facts.machines.between_hosts
         )
 
-        # Compute the loss that splitting must preserve.
+        # Compute what splitting must preserve.
         check = self.split_check
+        self.block_check = BlockCheck(check, self.layout)
+
+        def running(notify: Callable[..., None]) -> AbstractContextManager[Any]:
+            unsplit = block_by_block(ctx, model, weights.borrow, check.seed, notify)
+            return nested([self.block_check.recording(model, names), unsplit])
+
         if check.is_due:
             weights.read_ahead()
-        check.measure_reference(model, partial(block_by_block, ctx, model, weights.borrow, check.seed), weights.lend)
+        check.measure_reference(model, running, weights.lend)
 
         # Keep only this worker's stages and shards.
         if ctx.resume is not None and not (check.is_due or ctx.facts.optimizer.copied_model):
@@ -158,6 +163,12 @@ class SplitReplica(Replica):
         release_large_blocks(self.release_bytes)
         self.set_model(model, type(self.task).__name__)
         return names
+
+    def _verify_model(self) -> None:
+        batch = self.split_check.batch
+        super()._verify_model()
+        if self.has_axes:
+            self.block_check.verify(cast(SplitPasses, self.passes), batch)
 
     def _make_batch_group(self) -> BatchGroup:
         def prepare() -> None:
@@ -211,7 +222,7 @@ class SplitReplica(Replica):
         if gradient is None:
             return None
         shard = local(gradient)
-        if self.layout.data > 1:  # the next exchange may reuse this memory
+        if self.mesh_position.replicas_of(name).world > 1:  # the next exchange may reuse this memory
             shard = shard.clone()
         return placed_like(shard, self.params[name])
 

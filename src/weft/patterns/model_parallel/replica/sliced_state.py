@@ -36,6 +36,7 @@ from weft.patterns.model_parallel.dtensors import (
     local,
     placed_like,
     region_of,
+    sharded_axes,
 )
 from weft.patterns.model_parallel.layout import DATA, PIPELINE
 from weft.patterns.model_parallel.mesh_position import MeshPosition
@@ -125,10 +126,7 @@ class SlicedState:
 
     def _replicas(self, tensor: Tensor, stages: Sequence[int], per_replica: bool = False) -> tuple[int, ...]:
         """Return the ranks at the pipeline ranks ``stages`` that hold the same shard of ``tensor`` as this one."""
-        axes = [DATA] if per_replica else []
-        if isinstance(tensor, DTensor):
-            placements = zip(tensor.device_mesh.mesh_dim_names or (), tensor.placements, strict=True)
-            axes += [axis for axis, placement in placements if not placement.is_replicate()]
+        axes = [DATA, *sharded_axes(tensor)] if per_replica else sharded_axes(tensor)
         key = (*stages, *axes)
         if key not in self._ranks:
             fixed = {axis: [self.position.place[axis]] for axis in axes}

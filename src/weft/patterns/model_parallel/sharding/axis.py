@@ -6,7 +6,8 @@ It applies ``fully_shard`` to each block (FSDP2; Rajbhandari et al. 2020, stage 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
+from functools import partial
 from typing import Any, cast
 
 import torch
@@ -21,6 +22,7 @@ from weft.patterns.model_parallel.planning.facts import ShardingFacts
 from weft.patterns.model_parallel.planning.sharding_axis import BLOCKS
 from weft.patterns.model_parallel.sharding.blocks import in_call_order
 from weft.patterns.model_parallel.sharding.collective_order import CollectiveOrder
+from weft.patterns.model_parallel.sharding.expert_groups import ExpertGroups
 from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder, forget_forward
 from weft.patterns.model_parallel.sharding.fsdp_layout import (
     gather_in,
@@ -45,6 +47,7 @@ class ShardingAxis(Axis):
         self.facts = ShardingFacts.of(ctx.facts)
         self.link = position.link_on(SHARDED)
         self.all_peers = ctx.link if position.is_hybrid else self.link  # the workers that share FSDP's collectives
+        self.experts = ExpertGroups(setup)
         self._is_training = False
         gathers_remotely = ctx.facts.machines.between_hosts and setup.split.spans_hosts(SHARDED)
         self._originals = setup.originals() if gathers_remotely and self.worker.split_check.is_due else None
@@ -67,7 +70,13 @@ class ShardingAxis(Axis):
         facts = self.facts
         sparse = [p.name for p in self.ctx.facts.model.params if p.sparse]
         blocks = {name: model.get_submodule(name) for name in facts.block_bytes}
-        self.sharder.apply(model, blocks.values(), prepare=inner, outside=facts.used_outside, replicated=sparse)
+        self.sharder.apply(
+            model,
+            blocks.values(),
+            prepare=partial(self.experts.divide, inner),
+            outside=facts.used_outside,
+            ignored=[*sparse, *self.experts.param_names],
+        )
         keep_class_paths(model)
         link_requires_grad(model)
         gather_in(facts.gather_dtype, model, facts.gathered_in_half)
@@ -79,18 +88,22 @@ class ShardingAxis(Axis):
         for name, block in blocks.items():
             if name in facts.changed_in_place or type(block) not in checked_classes:
                 allow_in_place_changes(block)
+        has_barriers = self.ctx.facts.global_batch.is_used or bool(self.experts.modules)
         self.root = FSDPRoot(
             model,
             self.sharder,
             self.all_peers,
             blocks=[blocks[name] for name in in_call_order(list(blocks), facts.calls)],
-            calls=None if self.ctx.facts.global_batch.is_used else calls,  # they lack the barriers in between
+            calls=None if has_barriers else calls,  # they lack the barriers in between
+            has_services=bool(self.experts.modules),
         )
+        self.experts.connect(self.root)
         if self._originals is not None:
             self.sharder.substitute = LocalGather(self.link, model, self._originals)
 
     def after_check(self) -> None:
         self.sharder.substitute = self._originals = None
+        self.root.reset_plan()
 
     # Training
 
@@ -110,7 +123,8 @@ class ShardingAxis(Axis):
             self.sharder.overlap.begin()
 
     def loss(self, inner: Callable[[Any], Tensor], batch: Any) -> Tensor:
-        return self.root.loss(lambda: full_tensor(inner(batch)), self._is_training)
+        with self.experts.guarding():
+            return self.root.loss(lambda: full_tensor(inner(batch)), self._is_training)
 
     def before_batch_collective(self) -> None:
         self.root.barrier()
@@ -149,8 +163,10 @@ class ShardingAxis(Axis):
 
     # Between steps
 
-    def evaluating(self) -> AbstractContextManager[Any]:
-        return self.root.evaluating()
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        with self.experts.guarding(), self.root.evaluating():
+            yield
 
     def release(self) -> None:
         reshard_all(self.model)

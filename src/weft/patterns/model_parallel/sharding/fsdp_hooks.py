@@ -67,7 +67,7 @@ class Sharder:
         prepare: Callable[[nn.Module], None] = lambda part: None,
         reshard_root: bool = False,
         outside: Collection[str] = (),
-        replicated: Collection[str] = (),
+        ignored: Collection[str] = (),
     ) -> None:
         """Shard each of the ``blocks``, and then the rest of ``model``, in place.
 
@@ -75,7 +75,7 @@ class Sharder:
             prepare: Receives each block and finally the model, just before it is sharded.
             reshard_root: Like ``reshard``, for the parameters outside the blocks.
             outside: The names of parameters that count as outside the blocks, although a block has them.
-            replicated: The names of parameters that are not sharded. Scalars never are.
+            ignored: The names of parameters that FSDP does not manage. It never manages scalars.
         """
         policy = CPUOffloadPolicy() if self.offloads else OffloadPolicy()
 
@@ -86,8 +86,8 @@ class Sharder:
             shard_module(module, params, mesh=self.mesh, reshard_after_forward=reshard, offload_policy=policy)
 
         for block in blocks:
-            shard(block, [*outside, *replicated], self.reshard)
-        shard(model, replicated, reshard_root)
+            shard(block, [*outside, *ignored], self.reshard)
+        shard(model, ignored, reshard_root)
         # Workers may use different parameters of a block, but all must reduce the same set of gradients.
         cast(FSDPModule, model).set_reduce_scatter_unused_params(True)
         if self.replicas is not None:

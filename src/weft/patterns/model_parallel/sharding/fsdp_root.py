@@ -22,6 +22,7 @@ from weft.comm.link import Link, SoloLink
 from weft.engine.model.autograd_graph import is_in_backward_pass, nodes_behind
 from weft.patterns.model_parallel.sharding.agreement import BARRIER, Agreement, Request
 from weft.patterns.model_parallel.sharding.backward_entries import hook_entries
+from weft.patterns.model_parallel.sharding.collective_order import compare
 from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder
 from weft.patterns.model_parallel.sharding.fsdp_unit import CurrentPass, Unit, outside_inference_mode
 from weft.patterns.model_parallel.sharding.outside_uses import OutsideUses
@@ -35,6 +36,7 @@ class FSDPRoot:
         link: Connects all workers that share collectives, which under HSDP are those of all replicas.
         blocks: All blocks, in the order in which they usually run.
         calls: The blocks that a forward pass is expected to call, or None if that is unknown.
+        has_services: Whether ``add_service`` will be called.
     """
 
     def __init__(
@@ -44,15 +46,18 @@ class FSDPRoot:
         link: Link,
         blocks: Sequence[nn.Module],
         calls: Sequence[nn.Module] | None,
+        has_services: bool = False,
     ) -> None:
         self.model = model
         self.sharder = sharder
-        self.link = link if blocks else SoloLink()  # without blocks, there is nothing to agree on
+        self._needs_agreement = bool(blocks) or has_services
+        self.link = link if self._needs_agreement else SoloLink()
         self.state = cast(FSDPModule, model)._get_fsdp_state()
         self.units: list[Unit] = []
         self._current = CurrentPass()
         by_module = {module: self._add_units(module) for module in (model, *blocks)}
         self._root_units = by_module[model]
+        self._services: dict[Request, Callable[[], None]] = {}
         self._owners = {param: unit for unit in self.units for param in unit.group.fsdp_params}
         self._uses_in_loss = OutsideUses(list(self._owners), self._kept_gathered)
         self._uses_in_evaluation = OutsideUses(list(self._owners), self._copied)
@@ -68,7 +73,7 @@ class FSDPRoot:
         for module in () if calls is None else (model, *calls):
             for unit in by_module[module]:
                 unit.add_gather_to(self._first_plan)
-        self._plan = self._previous_requests = self._first_plan
+        self.reset_plan()
         self._hook_model()
 
     # Passes
@@ -80,8 +85,8 @@ class FSDPRoot:
         with self._forward(self._plan if is_training else self._first_plan) as agreement:
             with self._uses_in_loss.watching():
                 loss = compute()
-            has_blocks = len(self.units) > len(self._root_units)
-            is_uniform = agreement.finish(self._prepare_backward(loss, signature) if is_training and has_blocks else 0)
+            is_compared = is_training and self._needs_agreement
+            is_uniform = agreement.finish(self._prepare_backward(loss, signature) if is_compared else 0)
 
         if not is_training:
             self._skip_backward()
@@ -99,12 +104,6 @@ class FSDPRoot:
             self._current.copies.end_pass()
             agreement.finish()
         self._skip_backward()
-
-    def barrier(self) -> None:
-        """Prepare for a collective that is not FSDP's, by serving the other workers until all have reached it."""
-        if self._current.agreement is not None:
-            self._current.requests.append(BARRIER)
-            self._current.agreement.barrier()
 
     @contextmanager
     def _forward(self, plan: Sequence[Request]) -> Iterator[Agreement]:
@@ -127,6 +126,10 @@ class FSDPRoot:
         reached = {node._sequence_nr(): node for node in nodes_behind([loss.grad_fn])}
         is_entered = hook_entries(self._current.calls, reached)
         return hash((tuple(self._current.requests), is_entered, signature.digest(reached.keys())))
+
+    def reset_plan(self) -> None:
+        """Forget the passes so far, which say nothing about those of training."""
+        self._plan = self._previous_requests = self._first_plan
 
     def _update_plan(self, is_uniform: bool) -> None:
         """Plan the requests that all workers have made in both of the last two passes."""
@@ -164,7 +167,42 @@ class FSDPRoot:
             unit.skip_backward()
 
     def _serve(self, request: Request) -> None:
-        self.units[request.group].serve(request)
+        if request in self._services:
+            self._services[request]()
+        else:
+            self.units[request.group].serve(request)
+
+    # Collectives that are not FSDP's
+
+    def barrier(self) -> None:
+        """Prepare for a collective that needs all workers, by serving the others until all have reached one."""
+        if self._current.agreement is not None:
+            self._current.requests.append(BARRIER)
+            self._current.agreement.barrier()
+
+    def meet_at(self, place: int) -> None:
+        """Like ``barrier``, but raise Mismatch unless all workers have passed the same ``place``."""
+        if self._current.agreement is not None:
+            self.barrier()
+            compare(self.link, place)
+
+    def add_service(self, serve: Callable[[], None]) -> Request:
+        """Add a collective that a worker joins with ``serve`` if only others need it, and return its request."""
+        request = Request(len(self.units) + len(self._services))
+        self._services[request] = serve
+        self._forward_order.append(request)
+        self._backward_order.append(request)  # for a recomputation
+        return request
+
+    def request(self, service: Request) -> None:
+        """Serve the other workers until ``service`` is next. The caller must then issue that collective."""
+        if self._current.agreement is not None:
+            self._current.requests.append(service)
+            self._current.agreement.request(service)
+
+    def note(self, service: Request, output: Tensor) -> None:
+        """Record the result of a collective, whose backward pass runs only if a gradient reaches ``output``."""
+        self._current.note((service.group,), output)
 
     # Parameters that are used outside their block
 

@@ -15,6 +15,10 @@ SAME_BLOCKS = (
     "only some workers leave a parameter frozen when the loss returns. Freeze it on all workers, or use detach() "
     "instead"
 )
+SAME_EXPERTS = (
+    "With the option experts, all workers must run the same layers of experts with gradients, and their losses must "
+    "depend on the same ones. Remove the option if only some batches use such a layer, as with LayerDrop"
+)
 #: By torch's message. Weft prepares a block for these cases only if the preflight has seen them.
 UNSEEN_PATHS = {
     r"storage of size 0|data is not allocated yet": (
@@ -36,7 +40,8 @@ def explain_errors(layout: MeshLayout) -> Iterator[None]:
     try:
         yield
     except Mismatch as error:
-        raise Mismatch(f"{SAME_BLOCKS}. Details: {error.message}", error.ranks) from error
+        cause = SAME_EXPERTS if layout.experts > 1 else SAME_BLOCKS
+        raise Mismatch(f"{cause}. Details: {error.message}", error.ranks) from error
     except RuntimeError as error:
         for message, hint in UNSEEN_PATHS.items():
             if re.search(message, str(error)):

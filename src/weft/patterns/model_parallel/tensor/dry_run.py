@@ -150,11 +150,11 @@ class TensorParallelTrial:
         ]
         self.blocks_with_sharded_output = track_sharded_outputs(find_blocks(task, self.model, disjoint=False))
         self._between_pairs: AbstractContextManager[Any] = nullcontext()
-        if facts.sequence_sharded_modules:
+        if facts.entered:
+            rows = [*facts.sequence_sharded_modules, *facts.sparse_layers]
+            columns = [*columns_of(facts), *facts.sparse_layers]
             task_name = type(task).__name__
-            self._between_pairs = BetweenPairs(
-                task_name, self.model, facts.sequence_sharded_modules, columns_of(facts), facts.sequence_gather_blocks
-            )
+            self._between_pairs = BetweenPairs(task_name, self.model, rows, columns, facts.sequence_gather_blocks)
 
     def first_step(self, batch: Any, repeats: Callable[[], int]) -> int:
         """Run one step while checking for unsupported operations, and return the bytes saved for the backward pass."""

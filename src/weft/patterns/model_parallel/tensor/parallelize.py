@@ -18,16 +18,19 @@ from torch.distributed.tensor import DTensor, Placement, Replicate, Shard, distr
 from torch.distributed.tensor.experimental import implicit_replication
 from torch.distributed.tensor.parallel import loss_parallel
 
+from weft.patterns.model_parallel.experts.local_experts import replace_forward
 from weft.patterns.model_parallel.planning.facts import TensorFacts
 from weft.patterns.model_parallel.tensor import dtensor_patches  # importing it patches DTensor
 from weft.patterns.model_parallel.tensor.external_kernels import explaining_kernel_errors, guard_addresses
 from weft.patterns.model_parallel.tensor.sequence_parallel import as_replicated, install_sequence_hooks
 from weft.patterns.model_parallel.tensor.sharded_ops import use_sharded_ops
+from weft.patterns.model_parallel.tensor.whole_experts import sum_local_experts
 
 COLUMN: Final = "column"
 ROW: Final = "row"
 EMBEDDING: Final = "embedding"
 HEAD: Final = "head"
+EXPERTS: Final = "experts"
 UNPAIRED: Final = "unpaired"
 
 
@@ -54,6 +57,9 @@ def parallelize_model(
         placements: dict[str, Placement] = {path: Shard(dim) for path, dim in facts.dims[name].items()}
         if style in (EMBEDDING, UNPAIRED):
             use_sharded_ops(module, facts.dims[name])
+        elif style == EXPERTS:
+            placements = {path: Shard(0) for path, _ in module.named_parameters()}
+            replace_forward(module, sum_local_experts)
         else:
             placements["bias"] = Replicate() if style == ROW else Shard(0)
             module.register_forward_pre_hook(hooks.shard_input if style == ROW else hooks.replicate_input)
@@ -65,8 +71,7 @@ def parallelize_model(
                 sharded = nn.Parameter(shards, p.requires_grad)
                 for owner, key in places[id(p)]:
                     setattr(owner, key, sharded)
-    if facts.sequence_sharded_modules:
-        install_sequence_hooks(model, facts.entered, facts.sequence_gather_blocks, mesh)
+    install_sequence_hooks(model, facts.entered, facts.sequence_gather_blocks, facts.sparse_layers, mesh)
 
 
 class LinearHooks:

@@ -2,8 +2,8 @@
 
 Linear layers that feed each other are split in pairs, the first by columns and the second by rows. The computation
 between them (MLP activations, attention heads) then stays local, and one all-reduce follows (Shoeybi et al. 2019, arXiv
-1909.08053). Each pair is tested in a dry run. Other large weights are split unpaired (see sharded_ops.py), and the rest
-is replicated.
+1909.08053). Each pair is tested in a dry run. A mixture of experts is split by expert (see whole_experts.py). Other
+large weights are split unpaired (see sharded_ops.py), and the rest is replicated.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from weft.patterns.model_parallel.planning.facts import TensorFacts
 from weft.patterns.model_parallel.tensor.dry_run import BufferLost, dry_run
 from weft.patterns.model_parallel.tensor.dtensor_patches import as_another_rank
 from weft.patterns.model_parallel.tensor.external_kernels import failed_kernel
-from weft.patterns.model_parallel.tensor.parallelize import COLUMN, EMBEDDING, HEAD, ROW, UNPAIRED
+from weft.patterns.model_parallel.tensor.parallelize import COLUMN, EMBEDDING, EXPERTS, HEAD, ROW, UNPAIRED
 from weft.patterns.model_parallel.tensor.weight_trace import Weight, WeightTrace
 from weft.task import Task
 from weft.utils.tracebacks import one_line
@@ -40,7 +40,7 @@ MIN_SHARE = 0.01
 MIN_VOCABULARY_SHARE = 0.05
 
 REPLICATE = "replicate"
-STYLES = (COLUMN, ROW, EMBEDDING, HEAD, UNPAIRED, REPLICATE)
+STYLES = (COLUMN, ROW, EMBEDDING, HEAD, EXPERTS, UNPAIRED, REPLICATE)
 #: The names that ``base_model_tp_plan`` uses in transformers.
 ALIASES = {
     "colwise": COLUMN,
@@ -58,10 +58,12 @@ class SequenceParallelRequest(NamedTuple):
     Attributes:
         blocks: The names of the blocks in which activations are sharded along the sequence.
         sequence_gather_blocks: The names of the blocks whose outputs are gathered into full tensors.
+        sparse_layers: The names of the modules in those blocks that route tokens to experts.
     """
 
     blocks: list[str]
     sequence_gather_blocks: list[str]
+    sparse_layers: Sequence[str] = ()
 
 
 class Split(NamedTuple):
@@ -89,13 +91,15 @@ def learn(
     by_sequence: SequenceParallelRequest | None = None,
     held_out: Sequence[Any] = (),
     small_batch: Any = None,
+    experts: Mapping[str, str] | None = None,
 ) -> TensorFacts:
     """Return the tensor-parallel plan for ``degree`` workers, with the traffic of one step.
 
     The split model must also be able to evaluate the ``held_out`` batches. Raise Incompatible if no layer can be split.
     A pair or a head that works on ``small_batch`` is not tested separately on ``batch``.
+    ``experts`` has each module of experts with the reason why it cannot be split by expert, which may be empty.
     """
-    planner = Planner(task, model, batch, degree, held_out, small_batch)
+    planner = Planner(task, model, batch, degree, held_out, small_batch, experts or {})
     asked = task.tensor_plan(model)
     facts = planner.plan_from_task(asked) if asked else planner.find_plan()
     return facts if by_sequence is None else planner.with_sequence_parallelism(facts, by_sequence)
@@ -105,13 +109,21 @@ class Planner:
     """Proposes splits from a trace of the model, and tests them in dry runs."""
 
     def __init__(
-        self, task: Task, model: nn.Module, batch: Any, degree: int, held_out: Sequence[Any], small_batch: Any
+        self,
+        task: Task,
+        model: nn.Module,
+        batch: Any,
+        degree: int,
+        held_out: Sequence[Any],
+        small_batch: Any,
+        experts: Mapping[str, str],
     ) -> None:
         before = {n: b.clone() for n, b in model.named_buffers()}
         self.trace = WeightTrace(model, partial(trial_pass, task, model, batch, undo=False))
         running = [n for n, b in model.named_buffers() if not b.equal(before[n])]
         self._dry_run = partial(dry_run, task, model, batch=batch, running=running, held_out=held_out)
         self.small_batch = small_batch
+        self.experts = experts
         self.task_name = type(task).__name__
         self.degree = degree
         self.blocks = [f"{name}." for name in find_blocks(task, model, disjoint=False)]
@@ -137,8 +149,9 @@ class Planner:
     def plan_of(self, splits: Sequence[Split]) -> TensorFacts:
         """Return a plan whose measurements are all zero, for a dry run to fill in."""
         dims: dict[str, dict[str, int]] = {}
-        for module, _, weight, dim in splits:
-            dims.setdefault(module, {})[weight.users.get(module, "weight")] = dim
+        for module, style, weight, dim in splits:
+            path = weight.name.removeprefix(f"{module}.") if style == EXPERTS else weight.users.get(module, "weight")
+            dims.setdefault(module, {})[path] = dim
         sharded = {split.weight for split in splits}
         return TensorFacts(
             styles={split.module: split.style for split in splits},
@@ -155,6 +168,8 @@ class Planner:
     def check_sizes(self, splits: Sequence[Split]) -> None:
         """Raise CannotSplit if a shard could be empty, or if the shards of a pair would differ in size."""
         for split in splits:
+            if split.style == EXPERTS:  # the probe of the experts has checked their number
+                continue
             if split.size % self.degree and (split.style in (COLUMN, ROW) or split.size < self.degree**2):
                 what = "outputs" if split.dim == split.weight.output_dim else "inputs"
                 raise CannotSplit(f"its {split.size} {what} are not divisible by {self.degree}")
@@ -198,6 +213,12 @@ class Planner:
             weights = [each for each in self.trace.weights if name in each.users and not each.obstacle]
             needs = "modules that multiply by a weight or look up its rows"
             applies = True
+        elif style == EXPERTS:
+            if why := self.experts.get(name):
+                raise Incompatible(f"{method} gives {name!r} the style {style!r}, but {why}. Use {UNPAIRED!r} instead.")
+            weights = self.weights_in(name)
+            needs = "modules with stacked experts"
+            applies = name in self.experts
         elif style == EMBEDDING:
             needs = "Embedding modules"
             applies = isinstance(module, nn.Embedding)
@@ -223,7 +244,7 @@ class Planner:
 
     def find_plan(self) -> TensorFacts:
         singles = list(self.singles(only_large=True))
-        preferred = [*self.pairs(), *singles]
+        preferred = [*self.whole_experts(), *self.pairs(), *singles]
         # The first attempt almost always works. The second finds the candidates that fail on their own. The others
         # avoid pairs, which may fail only in combination.
         attempts = (preferred, preferred, singles, self.singles(only_large=False))
@@ -240,6 +261,14 @@ class Planner:
             f"tensor={self.degree}: {self.task_name}'s model has no weight that can be split.{why} Use --pattern "
             "sharded."
         )
+
+    def whole_experts(self) -> Iterator[list[Split]]:
+        for name, obstacle in self.experts.items():
+            if not obstacle and self.abridgement.count(name):
+                yield [split_of(name, EXPERTS, weight) for weight in self.weights_in(name)]
+
+    def weights_in(self, module: str) -> list[Weight]:
+        return [weight for weight in self.trace.weights if weight.name.startswith(f"{module}.")]
 
     def pairs(self) -> list[list[Split]]:
         """Return the possible pairs. Those within one block come first, and among them those with more layers."""
@@ -349,14 +378,16 @@ class Planner:
         subject = f"{self.task_name}'s model"
         inside = tuple(f"{block}." for block in asked.blocks)
         rows = [name for name, style in facts.styles.items() if style == ROW and name.startswith(inside)]
-        if not rows:
+        if not (rows or asked.sparse_layers):
             raise Incompatible(
                 f"sequence=true has no effect, because no pair of Linear layers within the blocks of {subject} is "
                 "split. Remove sequence=true."
             )
+        in_sparse_layers = tuple(f"{layer}." for layer in asked.sparse_layers)  # such as a shared expert
         plan = replace(
             facts,
-            sequence_sharded_modules=rows,
+            sequence_sharded_modules=[name for name in rows if not name.startswith(in_sparse_layers)],
+            sparse_layers=list(asked.sparse_layers),
             entered=asked.blocks,
             sequence_gather_blocks=asked.sequence_gather_blocks,
         )
@@ -374,7 +405,9 @@ class Planner:
 def split_of(module: str, style: str, weight: Weight) -> Split:
     """Choose the dimension along which ``style`` shards ``weight``."""
     shape = weight.parameter.shape
-    if style in (COLUMN, HEAD):
+    if style == EXPERTS:
+        dim = 0
+    elif style in (COLUMN, HEAD):
         dim = weight.output_dim or 0
     elif style == ROW:
         dim = 0 if weight.output_dim else 1

@@ -2,20 +2,22 @@
 
 Activations between tensor-parallel pairs are sharded along dimension -2. The output of a row-parallel layer is
 reduce-scattered instead of all-reduced, and gathered before the next column-parallel layer. The dry run checks that the
-model's code in between treats each sequence position independently.
+model's code in between treats each sequence position independently. A layer that routes tokens to experts does not, so
+it gets the full sequence.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.device_mesh import DeviceMesh
-from torch.distributed.tensor import DTensor, Replicate
+from torch.distributed.tensor import DTensor, Replicate, Shard
 from torch.utils._python_dispatch import TorchDispatchMode
-from torch.utils._pytree import tree_flatten, tree_map
+from torch.utils._pytree import tree_flatten, tree_map, tree_map_only
 
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import full_tensor
@@ -23,14 +25,20 @@ from weft.patterns.model_parallel.dtensors import full_tensor
 aten = torch.ops.aten
 
 
-def install_sequence_hooks(model: nn.Module, blocks: Iterable[str], ends: Iterable[str], mesh: DeviceMesh) -> None:
+def install_sequence_hooks(
+    model: nn.Module, blocks: Iterable[str], ends: Iterable[str], sparse_layers: Iterable[str], mesh: DeviceMesh
+) -> None:
     """Install the hooks for sequence parallelism.
 
     Args:
         blocks: The blocks whose inputs are wrapped as DTensors.
         ends: The blocks whose outputs are gathered into plain tensors.
+        sparse_layers: The modules that compute on plain tensors, and whose outputs are sharded again.
     """
     modules = dict(model.named_modules())
+    for name in sparse_layers:
+        modules[name].register_forward_pre_hook(gather_inputs, with_kwargs=True)
+        modules[name].register_forward_hook(partial(shard_outputs, mesh), with_kwargs=True)
     for name in blocks:
         modules[name].register_forward_pre_hook(
             lambda module, args, kwargs: (
@@ -41,6 +49,26 @@ def install_sequence_hooks(model: nn.Module, blocks: Iterable[str], ends: Iterab
         )
     for name in ends:
         modules[name].register_forward_hook(lambda module, args, output: tree_map(full_tensor, output))
+
+
+def gather_inputs(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
+    def gather(value: Any) -> Any:
+        # Autograd forbids in-place changes to the result of full_tensor, such as a router's jitter.
+        return value.full_tensor().clone() if isinstance(value, DTensor) else value
+
+    return tuple(map(gather, args)), {key: gather(value) for key, value in kwargs.items()}
+
+
+def shard_outputs(mesh: DeviceMesh, module: nn.Module, args: Any, kwargs: Any, output: Any) -> Any:
+    """Shard the outputs that have the shape of the first input. Others, such as a router's scores, stay plain."""
+    shapes = [each.shape for each in (*args, *kwargs.values()) if isinstance(each, Tensor)]
+
+    def shard(tensor: Tensor) -> Any:
+        if tensor.shape not in shapes[:1] or tensor.dim() < 2 or not tensor.is_floating_point():
+            return tensor
+        return as_replicated(tensor, mesh).redistribute(placements=[Shard(tensor.dim() - 2)])
+
+    return tree_map_only(Tensor, shard, output)
 
 
 def as_replicated(value: Any, mesh: DeviceMesh) -> Any:

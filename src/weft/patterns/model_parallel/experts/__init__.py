@@ -1,0 +1,1 @@
+"""Whole experts on each worker, for the ``sharded`` and ``tensor`` axes."""
