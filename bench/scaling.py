@@ -126,6 +126,7 @@ def time_steps(
     read: Callable[[Path], list[Any]],
     min_steps: int = PERIOD,
     min_s: float = 0.0,
+    first_step: int = FIRST_STEP,
 ) -> dict[str, Any]:
     """Start the processes of ``launch``, and return the seconds, bytes and load per timed step."""
     idle = [host.popen(["sleep", "infinity"]) for host in members]  # their interfaces are those of the hosts
@@ -141,7 +142,7 @@ def time_steps(
         output = (folder / "out-0").read_text() + (folder / "err-0").read_text()
         raise SystemExit(f"The run did not reach step {wanted}:\n{output[-5000:]}")
 
-    first = wait_for(FIRST_STEP)
+    first = wait_for(first_step)
     time.sleep(min_s)
     last = wait_for(first.step + min_steps)
     steps = last.step - first.step

@@ -34,7 +34,7 @@ def main() -> None:
     parser.add_argument("task", help="module:Class")
     parser.add_argument("--options", type=json.loads, default={}, help="arguments of the task, as JSON")
     parser.add_argument("--hook", default="none", help="none, fp16, powersgd:RANK, powersgd or fsdp2")
-    parser.add_argument("--settings", type=json.loads, default={}, help="JSON for DDP or wrap_powersgd")
+    parser.add_argument("--settings", type=json.loads, default={}, help="JSON for DDP, wrap_powersgd or shard")
     parser.add_argument("--batch", type=int, required=True, help="global batch of all workers")
     parser.add_argument("--steps", type=int, required=True, help="length of the learning-rate schedule")
     parser.add_argument("--until-step", type=int, required=True, help="stop at this step")
@@ -53,8 +53,7 @@ def main() -> None:
     torch.manual_seed(key_int(args.seed, "init"))
     model = task.model()
     if args.hook == "fsdp2":
-        for module in (*model.children(), model):
-            fully_shard(module, reshard_after_forward=True)
+        shard(model, **args.settings)
     optimizer = task.optimizer([p for p in model.parameters() if p.requires_grad])
     schedule = task.schedule(optimizer, args.steps)
     wrapped = wrap(model, args.hook, args.settings) if world > 1 and args.hook != "fsdp2" else model
@@ -75,6 +74,12 @@ def main() -> None:
                 break
     dist.barrier()
     os._exit(0)  # torch 2.13 sometimes aborts while shutting down Gloo's threads
+
+
+def shard(model: torch.nn.Module, blocks: str = "", reshard_after_forward: bool | None = True) -> None:
+    """Apply FSDP2 to each child of the submodule named ``blocks``, and then to the model."""
+    for module in (*model.get_submodule(blocks).children(), model):
+        fully_shard(module, reshard_after_forward=reshard_after_forward)
 
 
 def wrap(model: torch.nn.Module, hook: str, settings: dict[str, Any]) -> DistributedDataParallel:
