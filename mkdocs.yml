@@ -84,6 +84,7 @@ nav:
       - tensor: tensor.md
       - pipeline: pipeline.md
       - mesh: mesh.md
+      - Mixtures of experts: experts.md
       - Tested architectures: architectures.md
       - ps: parameter_server.md
       - Large embedding tables: embeddings.md

@@ -95,6 +95,7 @@ FEATURES: dict[str, Check] = {
     "[`recompute`](memory.md#activation-checkpointing-and-compilation)": accepts_for_step(recompute=True),
     "[`recompute=0.5`](memory.md#recomputing-some-blocks)": accepts_for_step(recompute=0.5),
     "[`offload`](sharded.md#offloading-to-host-memory)": accepts({"offload": True}),
+    "[`experts`](experts.md)": accepts({"experts": 2}),
     "[`compile`](memory.md#activation-checkpointing-and-compilation)": accepts_for_step(compile=True),
     "[`accumulate`](memory.md)": accepts_for_step(accumulate=2),
     "[`compress`](compression.md)": accepts({"compress": "int8"}),

@@ -84,6 +84,7 @@ SPLIT = {**SEVERAL, "readers": lambda workers: 1}
 STAGES = {**SPLIT, "accumulate": "microbatches"}
 MESH = {"only": {"workers": ("workers2", "workers4")}, "resized": lambda workers: 6 - workers}
 HALVES = {**MESH, "readers": lambda workers: workers // 2}
+EXPERTS = {**MESH, "only": {**MESH["only"], "model": ("routed", "routed_generating")}}
 # Gossip continues without a killed peer, and promises only a similar accuracy (docs/faults.md).
 PEERS = {**SEVERAL, "never": ("kill",)}
 
@@ -119,6 +120,8 @@ PATTERNS = [
     Pattern("sharded", "sharded", **SEVERAL),
     Pattern("sharded_hosts", "sharded", machines=as_between_hosts, **SEVERAL),
     Pattern("offload", "sharded", {"offload": True}, tags=("gpus",), rejected={"large_table": "sparse gradients"}),
+    Pattern("expert_groups", "sharded", {"experts": 2}, **EXPERTS),
+    Pattern("expert_groups_hosts", "sharded", {"experts": 2}, machines=as_between_hosts, **EXPERTS),
     Pattern("tensor", "tensor", **SPLIT),
     Pattern("pipeline", "pipeline", **STAGES),
     Pattern("zero_bubble", "pipeline", {"schedule": "interleaved-zb"}, **STAGES),

@@ -437,6 +437,41 @@ class Generating(Plain):
         return F.cross_entropy(model(tokens).flatten(0, 1), prompts.roll(1, dims=1).flatten())
 
 
+class RoutedExperts(nn.Module):
+    """Follows the convention of docs/experts.md."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.num_experts = 6
+        self.up = nn.Parameter(torch.empty(self.num_experts, WIDTH, WIDTH))
+        self.down = nn.Parameter(torch.empty(self.num_experts, WIDTH, WIDTH))
+
+    def forward(self, tokens: Tensor, indices: Tensor, weights: Tensor) -> Tensor:
+        hidden = torch.einsum("td,tkhd->tkh", tokens, self.up[indices]).tanh()
+        return torch.einsum("tkh,tkdh,tk->td", hidden, self.down[indices], weights)
+
+
+class RoutedBlock(Block):
+    def __init__(self) -> None:
+        super().__init__()
+        self.router = nn.Linear(WIDTH, 6)
+        self.experts = RoutedExperts()
+
+    def branch(self, x):
+        tokens = x.flatten(0, 1)
+        weights, indices = self.router(tokens).softmax(-1).topk(2)
+        return super().branch(x) + self.experts(tokens, indices, weights).view(x.shape)
+
+
+class Routed(Plain):
+    def build(self):
+        return Net(RoutedBlock)
+
+
+class RoutedGenerating(Routed, Generating):
+    pass
+
+
 class InPlaceBlock(Block):
     """Changes its input, which is the view that the previous block has returned."""
 
@@ -980,6 +1015,8 @@ MODELS = [
     ),
     Model("reads_weights", ReadsWeights, only=SHARDED_OR_WHOLE, never=("to_pipeline",)),
     Model("generating", Generating, only=SHARDED_OR_WHOLE, never=("to_pipeline",)),
+    Model("routed", Routed),
+    Model("routed_generating", RoutedGenerating, only={"pattern": ("sharded", "allreduce")}, never=("to_pipeline",)),
     Model("in_place", InPlace, only=SHARDED_OR_WHOLE, never=("to_pipeline", "recompute")),
     Model("scalars", WithScalars),
     Model("mixed_dtypes", MixedDtypes, only=SHARDED_OR_WHOLE, error=0.05),

@@ -19,6 +19,7 @@ from typing import Any
 import pytest
 import torch
 from tests.support.command_line import weft_command
+from tests.support.patterns.experts import Mixture
 from tests.support.patterns.joining import events_of
 from tests.support.patterns.parameter_server import ConstantPositive
 from tests.support.patterns.sequences import Sequences
@@ -390,6 +391,7 @@ OPTION_CASES = [
     case("sharded", "replicas=2", shrinks(bytes_sent)),
     case("sharded", "reshard=false", shrinks(bytes_sent)),
     case("sharded", "compress=topk:0.1", compresses, "replicas=2"),
+    case("sharded", "experts=2", shrinks(bytes_sent), task=lambda: Mixture(num_experts=64)),
     case("sharded", "offload=true", becomes(state_devices, {"cpu"}), task=ProbedState, device="cuda"),
 
     *step_cases("tensor"),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -22,7 +23,7 @@ from weft.utils.shell_commands import format_arguments
 ALLREDUCE = "allreduce"
 ONE_HOST = "allreduce on one host"
 OFFLOADED = "sharded, offload=true"
-DEGREES = ("degree", "stages", "replicas", "data", "pipeline", "sharded", "tensor")  # options that count workers
+DEGREES = ("degree", "stages", "replicas", "data", "pipeline", "sharded", "tensor", "experts")  # they count workers
 
 
 class Layout(NamedTuple):
@@ -43,32 +44,35 @@ class Layout(NamedTuple):
     idle: tuple[int, ...] = ()
 
 
-def layouts_for(hosts: Sequence[int], speeds: Sequence[float] = (), idle: Collection[int] = ()) -> list[Layout]:
+def layouts_for(
+    hosts: Sequence[int], speeds: Sequence[float] = (), idle: Collection[int] = (), experts: Collection[int] = ()
+) -> list[Layout]:
     """Return the candidates for hosts with these numbers of workers. ``allreduce`` on all active ones comes first.
 
     Args:
         speeds: Those of the active hosts' workers, unless they are equal.
         idle: The hosts that no candidate may use.
+        experts: The number of experts in each sparse layer of the model.
     """
     active = [host for host in range(len(hosts)) if host not in idle]
     remaining = iter(speeds)
     speed_of = {host: min(itertools.islice(remaining, hosts[host]), default=1.0) for host in active}
     by_speed = sorted(active, key=speed_of.__getitem__, reverse=True)
 
-    layouts = _layouts_on(hosts, active)
+    layouts = _layouts_on(hosts, active, experts)
     if len(active) > 1:
-        layouts[1:1] = _layouts_on(hosts, by_speed[:1])
+        layouts[1:1] = _layouts_on(hosts, by_speed[:1], experts)
 
     # Of the ways to leave out the slower hosts, consider the one that is fastest with equal local batches.
     workers = list(itertools.accumulate(hosts[host] for host in by_speed))
     lasts = [k for k in range(1, len(active) - 1) if speed_of[by_speed[k]] > speed_of[by_speed[k + 1]]]
     if lasts:
         last = max(lasts, key=lambda k: workers[k] * speed_of[by_speed[k]])
-        layouts += _layouts_on(hosts, by_speed[: last + 1])
+        layouts += _layouts_on(hosts, by_speed[: last + 1], experts)
     return layouts
 
 
-def _layouts_on(hosts: Sequence[int], used: Collection[int]) -> list[Layout]:
+def _layouts_on(hosts: Sequence[int], used: Collection[int], experts: Collection[int]) -> list[Layout]:
     idle = tuple(sorted(set(range(len(hosts))).difference(used)))
     sizes = [hosts[host] for host in used]
     workers = sum(sizes)
@@ -77,6 +81,8 @@ def _layouts_on(hosts: Sequence[int], used: Collection[int]) -> list[Layout]:
 
     layouts = [Layout(ALLREDUCE, "allreduce", workers), Layout("pipeline", "pipeline", workers, keeps_batches=False)]
     layouts += _sharded("sharded", workers, {})
+    if experts and (degree := math.gcd(workers, *experts)) > 1:
+        layouts += _sharded(f"sharded, experts={degree}", workers, {"experts": degree})
     if len(sizes) > 1 and len(set(sizes)) == 1 and sizes[0] > 1:
         mesh = {"pipeline": len(sizes), "data": sizes[0], "outermost": "pipeline"}
         layouts.append(Layout("mesh", "mesh", workers, mesh, keeps_batches=False))

@@ -110,6 +110,11 @@ def _construct(cls: type[Pattern], options: Mapping[str, Any]) -> Pattern:
     label = cls.name if is_built_in(cls) else cls.__name__
     if cls is Federated and "sites" in options:
         cls = DeployedFederated
+    if "experts" in options and cls in (Tensor, Pipeline, Mesh):
+        raise Incompatible(
+            f"The option experts is not supported with --pattern {label}, because it divides the workers of --pattern "
+            "sharded. Use that pattern, or remove the option. Tensor parallelism keeps whole experts without it."
+        )
     options = stored_options(cls, options)
     inner = {option: _nested(cls, option, options[option]) for option in cls.nests if option in options}
     return construct(cls, {**options, **inner}, f"pattern {label!r}")

@@ -2,10 +2,17 @@
 
 from __future__ import annotations
 
+import json
+from collections import Counter
+
 import torch
 import torch.nn.functional as F
 from tests.support.reference import Regression
 from torch import nn
+from torch.utils.data import TensorDataset
+
+import weft
+from weft.events import read_events
 
 WIDTH, HIDDEN, LENGTH = 8, 12, 3
 
@@ -78,6 +85,7 @@ class Mixture(Regression):
     """``frozen`` is a part of the names of the frozen parameters."""
 
     experts_class = Experts
+    size = 211  # training examples
 
     def __init__(self, num_experts=4, top_k=2, unused=0, frozen="", dropout=0.0):
         super().__init__()
@@ -94,5 +102,26 @@ class Mixture(Regression):
             p.requires_grad = not any(part in name for part in self.frozen.split())
         return model
 
+    def data(self):
+        x = torch.randn(797, 6)
+        y = x[:, :1] * x[:, 1:2]
+        return TensorDataset(x[: self.size], y[: self.size]), TensorDataset(x[768:], y[768:])
+
     def optimizer(self, params):
         return torch.optim.SGD(params, lr=0.02, momentum=0.9, weight_decay=0.01)
+
+
+def planned_and_sent(folder, task, pattern, workers, **settings):
+    """Return the planned and the real bytes per worker and step, by group. Two runs differ by steady steps."""
+    task.size = 768  # no batch is short
+    totals = []
+    for steps in (3, 5):
+        run_dir = folder / str(steps)
+        weft.run(task, pattern, workers=workers, steps=steps, batch=192, dtype="float64", run_dir=run_dir, **settings)
+        ticks = [event.values for event in read_events(run_dir / "events.jsonl") if event.kind == "ticks"]
+        totals.append(sum((Counter(tick.get("sent") or {"world": tick["bytes_sent"]}) for tick in ticks), Counter()))
+    planned = Counter()
+    for link in json.loads((run_dir / "plan.json").read_text())["links"]:
+        planned[link["group"]] += link["bytes_per_step"]
+    sent = totals[1] - totals[0]
+    return {group: (nbytes, sent[group] / 2 / workers) for group, nbytes in planned.items()}

@@ -6,6 +6,7 @@ from unittest import mock
 import pytest
 import torch
 from tests.support.machines.pretended_machines import EXAMPLE_S, pretended_machines
+from tests.support.patterns.experts import Mixture
 from tests.support.patterns.split import Stack, Stacked
 from tests.support.reference import distance, train_reference
 from tests.support.tiers import allow_warnings
@@ -231,3 +232,14 @@ def test_a_comparison_has_a_row_for_auto(tmp_path):
     (row,) = [row for row in comparison.rows if row.pattern == "auto"]
     assert comparison.unlabeled_options(row) == ["allreduce"]
     assert row.is_exact
+
+
+@pytest.mark.parametrize(("num_experts", "sends_less"), [(128, True), (2, False)])
+def test_experts_stay_in_place_where_that_sends_less(tmp_path, num_experts, sends_less):
+    task = Mixture(num_experts)
+    with pretended_machines(bytes_per_s=SLOW, optimizer_s=HEAVY_S):
+        result = run(tmp_path, task, options={"accumulate": 2})  # which rules out a pipeline
+    name = "sharded, experts=2, reshard=false"
+    assert (result.layout["name"] == name) == sends_less, candidates(tmp_path)
+    assert name in candidates(tmp_path)
+    assert_equals_plain_loop(tmp_path, task)

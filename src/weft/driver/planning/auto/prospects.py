@@ -186,7 +186,7 @@ class Replanning:
         config, facts = self.now.resolved.config, self.now.resolved.facts
         auto = auto_of(self.now)
         keeps_batches = bool(why_batches_matter(facts, config))
-        for layout in layouts_for(auto.hosts, auto.speeds, config.idle_hosts):
+        for layout in layouts_for(auto.hosts, auto.speeds, config.idle_hosts, facts.model.experts.values()):
             known = others.get(layout.name)
             if layout.name == auto.name or isinstance(known, str) or (keeps_batches and not layout.keeps_batches):
                 continue

@@ -173,7 +173,7 @@ class Search:
         speeds = facts.machines.speeds(config.workers)
         earlier = self.candidates
         self.candidates = {}
-        for layout in layouts_for(self.hosts, speeds):
+        for layout in layouts_for(self.hosts, speeds, experts=facts.model.experts.values()):
             if layout.name in earlier and earlier[layout.name].checked:
                 self.candidates[layout.name] = earlier[layout.name]
                 continue

@@ -104,8 +104,8 @@ class Recorder:
                 hooks.enter_context(block.register_forward_pre_hook(enter, prepend=True, with_kwargs=True))
                 hooks.enter_context(block.register_forward_hook(partial(self._leave, name), always_call=True))
             for name in self.sparse_layers:
-                enter = partial(self._enter_sparse_layer, name)
-                hooks.enter_context(model.get_submodule(name).register_forward_pre_hook(enter, with_kwargs=True))
+                note = partial(self._enter_sparse_layer, name)
+                hooks.enter_context(model.get_submodule(name).register_forward_pre_hook(note, with_kwargs=True))
             yield
 
     def _enter(self, name: str, block: nn.Module, *inputs: Any) -> Inputs | None:

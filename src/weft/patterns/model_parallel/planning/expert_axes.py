@@ -50,7 +50,8 @@ class ExpertPlan(AxisPlan):
         hosts = list(map(len, self.split.hosts_along(EXPERTS)))
         passes = self.facts.passes_per_step(self.split.accumulate)
         collectives = passes * sum(call.repeats * call.collectives for call in calls)
-        return Traffic(all_to_all_bytes(transport, round(row_bytes), self.size, hosts), collectives)
+        header_bytes = max(0, collectives - 1) * all_to_all_bytes(transport, 0, self.size, hosts)
+        return Traffic(all_to_all_bytes(transport, round(row_bytes), self.size, hosts) + header_bytes, collectives)
 
     def links(self, config: Config, bytes_for: BytesFor, transport: str) -> Iterator[LinkPlan]:
         nbytes = self.most_traffic(bytes_for, transport).nbytes
