@@ -121,7 +121,9 @@ PATTERNS = [
     Pattern("sharded_hosts", "sharded", machines=as_between_hosts, **SEVERAL),
     Pattern("offload", "sharded", {"offload": True}, tags=("gpus",), rejected={"large_table": "sparse gradients"}),
     Pattern("expert_groups", "sharded", {"experts": 2}, **EXPERTS),
-    Pattern("expert_groups_hosts", "sharded", {"experts": 2}, machines=as_between_hosts, **EXPERTS),
+    Pattern(
+        "expert_groups_hosts", "sharded", {"experts": 2}, machines=as_between_hosts, tags=("expert_groups",), **EXPERTS
+    ),
     Pattern("tensor", "tensor", **SPLIT),
     Pattern("pipeline", "pipeline", **STAGES),
     Pattern("zero_bubble", "pipeline", {"schedule": "interleaved-zb"}, **STAGES),
@@ -169,7 +171,7 @@ WORKERS = [
     Setting("workers2", 2),
     Setting("workers1", 1),
     Setting("workers3", 3),
-    Setting("workers4", 4, only={"pattern": ("mesh",)}),
+    Setting("workers4", 4, only={"pattern": ("mesh", "expert_groups")}),
 ]
 
 ACCUMULATION = [

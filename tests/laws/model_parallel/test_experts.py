@@ -204,6 +204,15 @@ def test_the_plan_predicts_the_traffic(tmp_path, pattern, workers):
         assert sent == pytest.approx(planned, rel=0.1), group
 
 
+@pytest.mark.parametrize(("num_experts", "sends_more"), [(2, True), (128, False)])
+def test_the_plan_says_if_gathering_would_send_less(tmp_path, num_experts, sends_more):
+    sent = [
+        planned_and_sent(tmp_path / str(n), Mixture(num_experts), Sharded(experts=n), 2)["world"][1] for n in (1, 2)
+    ]
+    assert (sent[1] > sent[0]) == sends_more
+    assert ("Without the option experts" in notes_of(tmp_path / "2" / "3")) == sends_more
+
+
 @pytest.mark.parametrize("sequence", [False, True])
 def test_the_traffic_of_tensor_parallelism_does_not_grow_with_the_experts_per_token(tmp_path, sequence):
     pattern = Tensor(sequence=sequence)
