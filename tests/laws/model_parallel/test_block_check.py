@@ -82,6 +82,23 @@ def test_rounding_in_front_of_a_router_is_no_alarm(tmp_path, pattern):
     assert_passed(run(Qwen(), pattern, tmp_path))
 
 
+class Checkpointed(Qwen):
+    def __init__(self, is_reentrant):
+        super().__init__()
+        self.is_reentrant = is_reentrant
+
+    def model(self):
+        model = super().model()
+        model.gradient_checkpointing_enable({"use_reentrant": self.is_reentrant})
+        return model
+
+
+@pytest.mark.warm("transformers.models.qwen3_moe.modeling_qwen3_moe")
+@pytest.mark.parametrize(("is_reentrant", "pattern"), [(True, Sharded(experts=2)), (False, Tensor())])
+def test_a_model_with_its_own_checkpoints_is_checked(tmp_path, is_reentrant, pattern):
+    assert_passed(run(Checkpointed(is_reentrant), pattern, tmp_path))
+
+
 class WrongGroup(Mixture):
     """Makes the workers sum the gradients of the experts along ``axis``."""
 

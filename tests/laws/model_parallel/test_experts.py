@@ -85,6 +85,19 @@ class Reentrant(Mixture):
         return F.mse_loss(model.last(x.mean(1)), batch[1])
 
 
+class Bottlenecked(Mixture):
+    """Each block begins with a layer that is not split, like the latent attention of DeepSeek-V3."""
+
+    def model(self):
+        model = super().model()
+        for block in model.blocks:
+            block.up = nn.Sequential(nn.Linear(WIDTH, 2), nn.Linear(2, block.up.out_features))
+        return model
+
+    def tensor_plan(self, model):
+        return {"*.experts": "experts"} | {f"blocks.{k}.down": "unpaired" for k in range(3)}
+
+
 class ByNorm(Mixture):
     def optimizer(self, params):
         return Normed(params)
@@ -116,6 +129,7 @@ CASES = [
     case("some layers", Partly(), Sharded(experts=2), 2),
     case("tensor", Mixture(5, unused=1), Tensor(clip_norm=0.1), 3),
     case("sequence", Mixture(unused=2), Tensor(sequence=True, recompute=True), 2),
+    case("sequence with replicated layers", Bottlenecked(), Tensor(sequence=True), 2),
     case("tensor and sharded", Mixture(6), Mesh(tensor=2, sharded=2, sequence=True), 4),
 ]
 

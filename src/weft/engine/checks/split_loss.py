@@ -281,7 +281,7 @@ class SplitCheck:
             with perturbed_parameters(model, eps, trial):
                 other = self._loss(passes, self.seed if self.keeps_kernels else self.seed + trial)
             if difference <= NOISE_MARGIN * abs(other - loss):
-                return "rounding or random numbers can change it that much"
+                return "rounding or random numbers can change them that much"
         return ""
 
     def _describe_mismatch(self, loss: float) -> str:

@@ -24,14 +24,14 @@ def find_experts(model: nn.Module) -> dict[str, nn.Module]:
     return {name: module for name, module in found.items() if not any(other.startswith(f"{name}.") for other in found)}
 
 
-def find_sparse_layers(model: nn.Module, blocks: Iterable[str], experts: Collection[str]) -> list[str]:
-    """Name the outermost modules within ``blocks`` that enclose some ``experts``, usually next to their router."""
+def enclosing_layers(model: nn.Module, blocks: Iterable[str], modules: Collection[str]) -> list[str]:
+    """Name the outermost submodules of ``blocks`` that enclose some ``modules``, such as experts and their router."""
     layers = []
 
     def visit(parent: str) -> None:
         for name, child in model.get_submodule(parent).named_children():
             path = f"{parent}.{name}".lstrip(".")
-            if not any(each.startswith(f"{path}.") for each in experts):
+            if not any(each.startswith(f"{path}.") for each in modules):
                 continue
             if isinstance(child, nn.ModuleList | nn.ModuleDict):  # it is never called
                 visit(path)

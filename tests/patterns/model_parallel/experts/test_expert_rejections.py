@@ -48,6 +48,16 @@ class Normalizes(Experts):
         return super().forward(tokens, indices, weights / weights.sum(1, keepdim=True))
 
 
+class WithCapacity(Experts):
+    """In training, an expert takes at most three times its fair share of the tokens."""
+
+    def forward(self, tokens, indices, weights):
+        chosen = torch.nn.functional.one_hot(indices.flatten(), self.num_experts)
+        place = (chosen.cumsum(0) * chosen).sum(1).view_as(indices)
+        is_kept = place <= max(16, 3 * indices.numel() / self.num_experts)
+        return super().forward(tokens, indices, weights * is_kept if self.training else weights)
+
+
 class NeedsTwoSlots(Experts):
     def forward(self, tokens, indices, weights):
         return super().forward(tokens, indices.view(-1, 2), weights.view(len(tokens), 2))
@@ -106,6 +116,7 @@ class Planned(With):
         (With(WithBuffer), "has the buffer 'load'"),
         (With(StoresLoad), "writes to its attribute 'load'"),
         (With(Normalizes), "its output is not the sum"),
+        (With(WithCapacity), "drops tokens"),
         (With(NeedsTwoSlots), "fails with only some of its experts"),
         (With(FourthArgument), "does not take tokens"),
         (With(Parametrized), "an adapter or a parametrization .* Adapt only other layers"),

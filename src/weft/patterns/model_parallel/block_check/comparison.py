@@ -14,7 +14,7 @@ from weft.engine.checks.check_errors import containing_errors
 from weft.engine.checks.split_loss import PERTURBATION_EPS, SplitCheck, perturbed_parameters
 from weft.engine.model.block_kinds import identical_blocks
 from weft.engine.model.blocks import find_blocks
-from weft.engine.model.experts import find_sparse_layers
+from weft.engine.model.experts import enclosing_layers
 from weft.engine.tolerances import NOISE_MARGIN, NOISE_TRIALS, base_tolerance
 from weft.patterns.model_parallel.block_check.probes import SKETCH_SIZE
 from weft.patterns.model_parallel.block_check.reference import Recorder, Reference, Summary
@@ -52,7 +52,7 @@ class BlockCheck:
         ctx = self.ctx
         experts = ctx.facts.model.experts
         blocks = find_blocks(ctx.task, model, disjoint=False) or {"": model}
-        sparse_layers = find_sparse_layers(model, blocks, experts)
+        sparse_layers = enclosing_layers(model, blocks, experts)
         covered = {module for block in blocks.values() for module in block.modules()}
         blocks |= {name: module for name in experts if (module := model.get_submodule(name)) not in covered}
 

@@ -16,6 +16,7 @@ from torch._C._autograd import _get_sequence_nr
 
 from weft.comm.link import Link, all_gather_object
 from weft.engine.model.autograd_graph import nodes_behind
+from weft.engine.side_effects import preserve_gradients
 from weft.patterns.model_parallel.block_check import probes
 from weft.patterns.model_parallel.block_check.probes import Inputs, sketch
 from weft.utils.tracebacks import one_line
@@ -49,14 +50,14 @@ class Reference:
         self.tensors.append(tensor.detach().to("cpu", memory_format=torch.contiguous_format, copy=True))
         return len(self.tensors) - 1
 
-    def add_sketches(self, tensors: Mapping[str, Tensor]) -> list[str]:
+    def add_sketches(self, addends: Mapping[str, Tensor]) -> list[str]:
         """Add to the sketches, as two blocks add to the gradient of a shared parameter. Return the finite ones."""
         sketches = self.summary.sketches
-        for label, tensor in tensors.items():
-            total = sketch(tensor) + torch.tensor(sketches.pop(label, 0.0), dtype=torch.float64, device="cpu")
+        for label, addend in addends.items():
+            total = addend + torch.tensor(sketches.pop(label, 0.0), dtype=torch.float64, device="cpu")
             if total.isfinite().all():  # a block may return a mask with huge values
                 sketches[label] = total.tolist()
-        return [label for label in tensors if label in sketches]
+        return [label for label in addends if label in sketches]
 
     def broadcast(self, link: Link) -> None:
         """Give all ranks the reference of the first."""
@@ -93,10 +94,12 @@ class Recorder:
         self._pending = {name: kind for kind in kinds for name in kind}
         self._num_calls = Counter[str]()
         self._running: RunningCall | None = None
+        self._parameters: list[nn.Parameter] = []  # not the copies that a block may run with
 
     @contextmanager
     def recording(self, model: nn.Module) -> Iterator[None]:
         """Hook ``model``. Hooks that give a block its values must be added within this context."""
+        self._parameters = list(model.parameters())
         with ExitStack() as hooks:
             for name in self._pending:
                 block = model.get_submodule(name)
@@ -131,11 +134,11 @@ class Recorder:
             return
         self._running = None
         try:
-            with running.saving, probes.outside_forward_pass(self.device):
+            with running.saving, probes.outside_forward_pass(self.device), preserve_gradients(self._parameters):
                 running.write_back()
                 running.record(probes.outputs_of(result))
         except Exception as error:  # the pass must continue, because split_loss needs it
-            why = f"The unsplit block {name} has no backward pass here ({type(error).__name__}: {one_line(error)})."
+            why = f"The backward pass of the unsplit block {name} failed ({type(error).__name__}: {one_line(error)})."
             self.reference.summary.why_not = why
 
 
@@ -173,12 +176,12 @@ class RunningCall:
     def record(self, outputs: list[Tensor]) -> None:
         reference = self.reference
         call = self.call
-        reference.add_sketches({probes.output_label(call.block, k): each for k, each in enumerate(outputs)})
+        reference.add_sketches({probes.output_label(call.block, k): sketch(each) for k, each in enumerate(outputs)})
         for layer, inputs in self.sparse_inputs.items():
             if len(inputs) == 1:
                 key, tensor = inputs[0]
                 call.sparse_inputs[layer] = (key, reference.keep(tensor))
-                reference.add_sketches({probes.input_label(layer): tensor})
+                reference.add_sketches({probes.input_label(layer): sketch(tensor)})
         call.leaves = list(self._leaves)
         probe = probes.linear_probe(outputs)
         if probe is not None and not self._reaches_earlier_graph(probe):
@@ -194,11 +197,17 @@ class RunningCall:
         call = self.call
         of_inputs = {probes.input_gradient_label(call.block, key): leaf for key, leaf in self._leaves.items()}
         of_parameters = {probes.gradient_label(name): p for name, p in self.parameters.items()}
-        sources = of_inputs | of_parameters
-        if not sources:
-            return
-        gradients = torch.autograd.grad(probe, list(sources.values()), allow_unused=True)
-        found = {label: each for label, each in zip(sources, gradients, strict=True) if probes.is_dense_float(each)}
+        found: dict[str, Tensor] = {}
+
+        def note(label: str, gradient: Tensor) -> None:
+            if probes.is_dense_float(gradient):
+                found[label] = found.get(label, 0) + sketch(gradient)
+
+        # Unlike torch.autograd.grad, hooks also reach into a reentrant checkpoint.
+        with ExitStack() as hooks:
+            for label, source in (of_inputs | of_parameters).items():
+                hooks.enter_context(source.register_hook(partial(note, label)))
+            probe.backward()
         for group in (of_inputs, of_parameters):
             labels = self.reference.add_sketches({label: found[label] for label in group if label in found})
             self.reference.summary.siblings.append(labels)

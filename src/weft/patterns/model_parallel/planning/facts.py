@@ -100,7 +100,7 @@ class TensorFacts(FamilyFacts, frozen=True, kw_only=True):
     sequence_sharded_modules: list[str] = []  # row-parallel modules whose output is sharded along dimension -2
     entered: list[str] = []  # blocks that may receive a full input and continue with sequence shards
     sequence_gather_blocks: list[str] = []  # the sequence is gathered after them
-    sparse_layers: list[str] = []  # modules that route tokens to experts, and get the full sequence
+    full_sequence_layers: list[str] = []  # they get it as plain tensors, for example to route tokens to experts
 
     def scaled(self, ratio: float) -> TensorFacts:
         """Return the costs for a local batch of ``ratio`` times as many examples."""
@@ -159,7 +159,7 @@ class TensorFacts(FamilyFacts, frozen=True, kw_only=True):
         if self.entered:
             result.append(
                 "Sequence-parallel between row and column layers: the outputs of "
-                f"{summarize_names([*self.sequence_sharded_modules, *self.sparse_layers])}, "
+                f"{summarize_names([*self.sequence_sharded_modules, *self.full_sequence_layers])}, "
                 f"gathered again after {summarize_names(self.sequence_gather_blocks)}."
             )
         return result

@@ -27,6 +27,7 @@ from weft.utils.tracebacks import one_line
 
 #: It allows for 16 bits. The run's ``split_blocks`` check makes the precise comparison.
 TOLERANCE = 2**-5
+LEAST_CROWD = 256  # the number of tokens that one expert must accept, even if a micro-batch has fewer
 NOT_CALLED = "the trial step did not call it"
 HAS_ADAPTER = "an adapter or a parametrization changes the weights of all its experts in each forward pass"
 
@@ -51,14 +52,16 @@ def probe_experts(trial: SplitTrial, facts: Facts, workers: int) -> ExpertFindin
     model = trial.tried.model
     abridgement = Abridgement.of(model)
     modules = {name: model.get_submodule(name) for name in facts.model.experts if abridgement.count(name)}
-    found = trial.probe_loss(partial(trace_experts, model, modules, workers), trial.few)
+    growth = ceil_div(trial.tried.microbatch, trial.few)
+    found = trial.probe_loss(partial(trace_experts, model, modules, workers, growth), trial.few)
     obstacles = {name: found.obstacles[abridgement.source(name)] for name in abridgement.extend(found.obstacles)}
     return ExpertFindings(obstacles, set(abridgement.extend(found.random)))
 
 
 def trace_experts(
-    model: nn.Module, modules: Mapping[str, nn.Module], workers: int, loss: Callable[[], Tensor]
+    model: nn.Module, modules: Mapping[str, nn.Module], workers: int, growth: int, loss: Callable[[], Tensor]
 ) -> ExpertFindings:
+    """Test the first call of each module in ``loss``. A real micro-batch has ``growth`` times as many tokens."""
     reasons: dict[str, str] = {}  # empty if a module has passed
     random: set[str] = set()
     before: dict[str, tuple[dict[str, Any], Any]] = {}
@@ -73,7 +76,9 @@ def trace_experts(
         if written := [key for key, value in vars(module).items() if attributes.get(key) is not value]:
             reasons[name] = f"it writes to its attribute {written[0]!r}, which would cover only some experts"
         elif name not in reasons:
-            reasons[name] = why_not_divisible(module, arguments_of(module.forward, args, kwargs), output, workers)
+            arguments = arguments_of(module.forward, args, kwargs)
+            with evaluating(module) if name in random else torch.no_grad():
+                reasons[name] = why_not_divisible(module, arguments, output, workers, growth)
 
     with ExitStack() as hooks:
         for name, module in modules.items():
@@ -88,7 +93,7 @@ def trace_experts(
     return ExpertFindings({name: why for name, why in reasons.items() if why}, random)
 
 
-def why_not_divisible(module: nn.Module, arguments: tuple[Any, ...], output: Any, workers: int) -> str:
+def why_not_divisible(module: nn.Module, arguments: tuple[Any, ...], output: Any, workers: int, growth: int) -> str:
     """Return how one call of ``module`` departs from the convention, or ""."""
     if any(map(is_parametrized, module.modules())):
         return HAS_ADAPTER
@@ -102,16 +107,30 @@ def why_not_divisible(module: nn.Module, arguments: tuple[Any, ...], output: Any
 
     routing = Routing(*arguments)
     try:
-        with evaluating(module):
-            expected = module.forward(*routing).double()
-            total = sum(run_part(module, routing, held).double() for held in parts_of(count, workers))
+        expected = module.forward(*routing)
+        total = sum(run_part(module, routing, held).double() for held in parts_of(count, workers))
+        crowded = run_crowded(module, routing, max(LEAST_CROWD, growth * len(routing.tokens)))
     except Exception as error:
         if is_out_of_memory(error):
             raise
         return f"it fails with only some of its experts ({type(error).__name__}: {one_line(error)})"
-    if (total - expected).norm() > TOLERANCE * expected.norm():
+    if differs(total, expected):
         return "its output is not the sum of what each expert gives for each token on its own"
+    if differs(crowded.amin(0), crowded.amax(0)):
+        return "it drops tokens if many choose the same expert, as with a capacity limit"
     return ""
+
+
+def differs(found: Any, expected: Tensor) -> bool:
+    return bool((found - expected.double()).norm() > TOLERANCE * expected.double().norm())
+
+
+def run_crowded(module: nn.Module, routing: Routing, copies: int) -> Tensor:
+    """Send many copies of one token to a single expert. An untrained router is too even to reach a capacity limit."""
+    row = int(routing.tokens.norm(dim=1).argmax())  # not padding
+    tokens = routing.tokens[row].repeat(copies, 1)
+    output: Tensor = module.forward(tokens, routing.indices.new_zeros(copies, 1), routing.weights.new_ones(copies, 1))
+    return output
 
 
 def is_routing(arguments: tuple[Any, ...], output: Any) -> bool:

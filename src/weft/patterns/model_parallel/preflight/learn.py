@@ -70,8 +70,9 @@ def check_optimizer(tried: TriedTask, facts: Facts, layout: MeshLayout) -> None:
         guard_addresses()  # the optimizer may have kernels too
     if layout.shards_parameters:
         degree = max(layout.tensor, layout.sharded)
-        experts = expert_parameters(facts) if layout.experts > 1 else ()
-        check_sharded_optimizer(task, model, degree, tried.step.sparse, layout.offloads, experts)
+        check_sharded_optimizer(task, model, degree, tried.step.sparse, layout.offloads)
+        if layout.experts > 1:
+            check_sharded_optimizer(task, model, degree, tried.step.sparse, experts=expert_parameters(facts))
     if layout.pipeline > 1:
         check_frozen(task, model)
         check_independent_updates(task, model)

@@ -76,7 +76,7 @@ def check_sharded_optimizer(
         except Exception as error:  # DTensor can raise any exception type
             lack = "full parameters, but each worker holds only a shard"
             if experts:
-                lack = "full parameters or one device mesh, but the option experts puts the experts on a second one"
+                lack = "all parameters on one device mesh, but the option experts puts the experts on a second one"
             if offloads:
                 lack = "full parameters or a GPU, but with offload=true it updates shards on the CPU"
             raise Incompatible(

@@ -7,7 +7,6 @@ from collections.abc import Mapping
 from msgspec.structs import replace
 
 from weft.engine.facts import Facts
-from weft.engine.model.experts import find_sparse_layers
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.planning.facts import TensorFacts
 from weft.patterns.model_parallel.preflight.expert_probe import probe_experts
@@ -27,8 +26,7 @@ def learn(trial: SplitTrial, facts: Facts) -> Facts:
                 f"{trial.tried.name}'s model has none. Define blocks(model) on the task, or remove sequence=true."
             )
         ends = blocks if trial.layout.pipeline > 1 else blocks[-1:]  # a stage sends unsharded activations
-        sparse_layers = find_sparse_layers(trial.tried.model, blocks, facts.model.experts)
-        by_sequence = SequenceParallelRequest(blocks, ends, sparse_layers)
+        by_sequence = SequenceParallelRequest(blocks, ends)
     return facts.with_family(plan_tensor_parallelism(trial, by_sequence, expert_obstacles(trial, facts)))
 
 

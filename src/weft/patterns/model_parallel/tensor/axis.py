@@ -42,7 +42,7 @@ class TensorAxis(Axis):
             styles={name: style for name, style in facts.styles.items() if name in names},
             entered=[name for name in facts.entered if name in names],
             sequence_gather_blocks=[name for name in facts.sequence_gather_blocks if name in names],
-            sparse_layers=[name for name in facts.sparse_layers if name in names],
+            full_sequence_layers=[name for name in facts.full_sequence_layers if name in names],
         )
         parallelize_model(self.model, plan, self.mesh, inner)
         inner(part)

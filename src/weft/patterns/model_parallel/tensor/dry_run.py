@@ -151,8 +151,8 @@ class TensorParallelTrial:
         self.blocks_with_sharded_output = track_sharded_outputs(find_blocks(task, self.model, disjoint=False))
         self._between_pairs: AbstractContextManager[Any] = nullcontext()
         if facts.entered:
-            rows = [*facts.sequence_sharded_modules, *facts.sparse_layers]
-            columns = [*columns_of(facts), *facts.sparse_layers]
+            rows = [*facts.sequence_sharded_modules, *facts.full_sequence_layers]
+            columns = [*columns_of(facts), *facts.full_sequence_layers]
             task_name = type(task).__name__
             self._between_pairs = BetweenPairs(task_name, self.model, rows, columns, facts.sequence_gather_blocks)
 

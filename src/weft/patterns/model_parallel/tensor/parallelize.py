@@ -71,7 +71,7 @@ def parallelize_model(
                 sharded = nn.Parameter(shards, p.requires_grad)
                 for owner, key in places[id(p)]:
                     setattr(owner, key, sharded)
-    install_sequence_hooks(model, facts.entered, facts.sequence_gather_blocks, facts.sparse_layers, mesh)
+    install_sequence_hooks(model, facts.entered, facts.sequence_gather_blocks, facts.full_sequence_layers, mesh)
 
 
 class LinearHooks:

@@ -21,6 +21,7 @@ from torch import nn
 
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.model.blocks import find_blocks, kind_of
+from weft.engine.model.experts import enclosing_layers
 from weft.engine.preflight.abridgement import Abridgement
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.patterns.model_parallel.planning.facts import TensorFacts
@@ -58,12 +59,10 @@ class SequenceParallelRequest(NamedTuple):
     Attributes:
         blocks: The names of the blocks in which activations are sharded along the sequence.
         sequence_gather_blocks: The names of the blocks whose outputs are gathered into full tensors.
-        sparse_layers: The names of the modules in those blocks that route tokens to experts.
     """
 
     blocks: list[str]
     sequence_gather_blocks: list[str]
-    sparse_layers: Sequence[str] = ()
 
 
 class Split(NamedTuple):
@@ -373,21 +372,32 @@ class Planner:
 
     # Sequence parallelism
 
+    def full_sequence_layers(self, facts: TensorFacts, blocks: Sequence[str]) -> list[str]:
+        """Name the layers of a mixture of experts that cannot take shards of the sequence.
+
+        Besides the sparse ones, those are layers with a replicated Linear, which is too small next to the experts.
+        """
+        if not self.experts:
+            return []
+        replicated = self.abridgement.extend([name for name in self.trace.linears if name not in facts.styles])
+        return enclosing_layers(self.trace.modules[""], blocks, [*self.experts, *replicated])
+
     def with_sequence_parallelism(self, facts: TensorFacts, asked: SequenceParallelRequest) -> TensorFacts:
         """Extend the plan with sequence parallelism, or raise Incompatible if the model does not support it."""
         subject = f"{self.task_name}'s model"
         inside = tuple(f"{block}." for block in asked.blocks)
         rows = [name for name, style in facts.styles.items() if style == ROW and name.startswith(inside)]
-        if not (rows or asked.sparse_layers):
+        layers = self.full_sequence_layers(facts, asked.blocks)
+        if not (rows or layers):
             raise Incompatible(
                 f"sequence=true has no effect, because no pair of Linear layers within the blocks of {subject} is "
                 "split. Remove sequence=true."
             )
-        in_sparse_layers = tuple(f"{layer}." for layer in asked.sparse_layers)  # such as a shared expert
+        in_layers = tuple(f"{layer}." for layer in layers)  # such as a shared expert
         plan = replace(
             facts,
-            sequence_sharded_modules=[name for name in rows if not name.startswith(in_sparse_layers)],
-            sparse_layers=list(asked.sparse_layers),
+            sequence_sharded_modules=[name for name in rows if not name.startswith(in_layers)],
+            full_sequence_layers=layers,
             entered=asked.blocks,
             sequence_gather_blocks=asked.sequence_gather_blocks,
         )

@@ -26,17 +26,17 @@ aten = torch.ops.aten
 
 
 def install_sequence_hooks(
-    model: nn.Module, blocks: Iterable[str], ends: Iterable[str], sparse_layers: Iterable[str], mesh: DeviceMesh
+    model: nn.Module, blocks: Iterable[str], ends: Iterable[str], full_sequence_layers: Iterable[str], mesh: DeviceMesh
 ) -> None:
     """Install the hooks for sequence parallelism.
 
     Args:
         blocks: The blocks whose inputs are wrapped as DTensors.
         ends: The blocks whose outputs are gathered into plain tensors.
-        sparse_layers: The modules that compute on plain tensors, and whose outputs are sharded again.
+        full_sequence_layers: The modules that compute on plain tensors, and whose outputs are sharded again.
     """
     modules = dict(model.named_modules())
-    for name in sparse_layers:
+    for name in full_sequence_layers:
         modules[name].register_forward_pre_hook(gather_inputs, with_kwargs=True)
         modules[name].register_forward_hook(partial(shard_outputs, mesh), with_kwargs=True)
     for name in blocks:
@@ -53,10 +53,12 @@ def install_sequence_hooks(
 
 def gather_inputs(module: nn.Module, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
     def gather(value: Any) -> Any:
+        if type(value) is tuple:
+            return tuple(map(gather, value))
         # Autograd forbids in-place changes to the result of full_tensor, such as a router's jitter.
         return value.full_tensor().clone() if isinstance(value, DTensor) else value
 
-    return tuple(map(gather, args)), {key: gather(value) for key, value in kwargs.items()}
+    return gather(args), {key: gather(value) for key, value in kwargs.items()}
 
 
 def shard_outputs(mesh: DeviceMesh, module: nn.Module, args: Any, kwargs: Any, output: Any) -> Any:
