@@ -82,6 +82,21 @@ def test_rounding_in_front_of_a_router_is_no_alarm(tmp_path, pattern):
     assert_passed(run(Qwen(), pattern, tmp_path))
 
 
+class DeepSeek(Mistral):
+    def config(self, transformers):
+        experts = {"n_routed_experts": 4, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "n_group": 1, "topk_group": 1}  # fmt: skip
+        latent = {"q_lora_rank": 16, "kv_lora_rank": 16, "qk_rope_head_dim": 8, "qk_nope_head_dim": 8, "v_head_dim": 8}
+        sizes = SIZES | {"num_key_value_heads": 4, "num_hidden_layers": 3, "first_k_dense_replace": 1}
+        return transformers.DeepseekV3Config(**sizes, **experts, **latent)
+
+
+@pytest.mark.warm("transformers.models.deepseek_v3.modeling_deepseek_v3")
+def test_latent_attention_between_sparse_layers_takes_the_full_sequence(tmp_path):
+    result = run(DeepSeek(), Tensor(sequence=True), tmp_path, check_equivalence=1)
+    assert_passed(result)
+    assert result.equivalence.startswith("equal")
+
+
 class Checkpointed(Qwen):
     def __init__(self, is_reentrant):
         super().__init__()

@@ -66,7 +66,7 @@ class BlockCheck:
         if not self.is_due:
             return
         if not (self._why_not or self.loss_check.is_due):
-            self._why_not = "It needs the reference pass of split_loss."
+            self._why_not = "The reference pass that it shares with split_loss did not succeed."
         if self._why_not:
             self._skip(self._why_not)
             return

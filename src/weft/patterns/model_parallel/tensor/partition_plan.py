@@ -375,12 +375,12 @@ class Planner:
     def full_sequence_layers(self, facts: TensorFacts, blocks: Sequence[str]) -> list[str]:
         """Name the layers of a mixture of experts that cannot take shards of the sequence.
 
-        Besides the sparse ones, those are layers with a replicated Linear, which is too small next to the experts.
+        Besides the sparse ones, those are the layers with a Linear outside a pair, such as latent attention.
         """
         if not self.experts:
             return []
-        replicated = self.abridgement.extend([name for name in self.trace.linears if name not in facts.styles])
-        return enclosing_layers(self.trace.modules[""], blocks, [*self.experts, *replicated])
+        unpaired = [name for name in self.trace.linears if facts.styles.get(name) not in (COLUMN, ROW)]
+        return enclosing_layers(self.trace.modules[""], blocks, [*self.experts, *self.abridgement.extend(unpaired)])
 
     def with_sequence_parallelism(self, facts: TensorFacts, asked: SequenceParallelRequest) -> TensorFacts:
         """Extend the plan with sequence parallelism, or raise Incompatible if the model does not support it."""
