@@ -62,7 +62,8 @@ class SplitTaskHooks(TaskHooks):
             if not (isinstance(like, DTensor) and isinstance(leaf, StoredTensor) and leaf.shape == like.shape):
                 return leaf
             offsets, sizes = region_of(like)
-            shard = torch.empty(sizes, dtype=leaf.dtype, device=like.device)
+            device = self.slices.position.device if like.is_meta else like.device  # another stage may hold it
+            shard = torch.empty(sizes, dtype=leaf.dtype, device=device)
             return placed_like(leaf.read_into(shard, offsets), like)
 
         return super().live_form({"state": tree_map_with_path(read, entry["state"])})
