@@ -89,7 +89,7 @@ def test_any_state_round_trips_through_disk(tmp_path_factory: pytest.TempPathFac
 
 @pytest.mark.full
 @settings(max_examples=40)
-@given(st.dictionaries(text, tensors(), min_size=1))
+@given(st.dictionaries(text, tensors().filter(lambda t: t.dtype != torch.complex128), min_size=1))  # it lacks that one
 def test_the_safetensors_package_reads_the_same(tmp_path_factory: pytest.TempPathFactory, state: Any) -> None:
     saved = save(tmp_path_factory.mktemp("root"), {"worker-0": state}, step=1, world=1, meta={})
     theirs = safetensors.torch.load_file(saved.path / "worker-0.safetensors")
