@@ -3,7 +3,7 @@
 import inspect
 import traceback
 
-CHECKS = {"trial_loss", "measure_reference", "trial_forward", "check_batch_division"}
+CHECKS = {"trial_loss", "measure_reference", "measure_blocks", "trial_forward", "check_batch_division"}
 
 
 def is_in_check() -> bool:

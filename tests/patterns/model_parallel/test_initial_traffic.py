@@ -149,5 +149,6 @@ def test_only_weights_that_differ_from_those_of_rank_0_are_sent(tmp_path, networ
     # A tensor that differs goes to the three other hosts. Under `sharded`, the check also gathers its block.
     model_bytes = sum(tensor.nbytes for tensor in expected.values())
     odd_blocks = (0.5 + (layout == "sharded")) if odd_hosts else 0
+    checked_blocks = "tensor" in layout  # split_blocks sums the gradients of one
     sent = bytes_at_start(tmp_path) / model_bytes
-    assert sent < 0.1 + (HOSTS - 1) * odd_blocks / BLOCKS
+    assert sent < 0.1 + ((HOSTS - 1) * odd_blocks + checked_blocks) / BLOCKS

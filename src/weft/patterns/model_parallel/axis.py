@@ -92,6 +92,9 @@ class Axis:
         """
         return nullcontext()
 
+    def before_partial_backward(self) -> None:
+        """Prepare for the backward pass of a check, which reaches only some blocks, the same ones on all workers."""
+
     def after_trial(self) -> None:
         """Clean up after the forward pass of a check, which no backward pass follows."""
 

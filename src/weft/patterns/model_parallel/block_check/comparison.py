@@ -90,7 +90,7 @@ class BlockCheck:
         seed = self.loss_check.seed
 
         def measure(seed: int) -> Tensor:
-            sketches = SplitPass(passes, self._reference).run(batch, seed)
+            sketches = SplitPass(passes, self._reference).measure_blocks(batch, seed)
             return torch.stack([sketches.get(label, expected.new_zeros(SKETCH_SIZE)) for label in labels])
 
         found = measure(seed)

@@ -51,13 +51,15 @@ class SplitPass:
         self._leaves: dict[str, Tensor] = {}  # by the label of their gradient
         self._probes: list[Tensor] = []
 
-    def run(self, batch: Any, seed: int) -> dict[str, Tensor]:
+    def measure_blocks(self, batch: Any, seed: int) -> dict[str, Tensor]:
         """Return the sketches by label, as this worker would train with them."""
         passes = self.passes
         axes = passes.axes
         with passes.trying(), passes.step_context(), self._hooks(), nested(axis.training() for axis in axes):
             seed_everything(seed)
             total = chained([axis.loss for axis in axes], self._weighted_probe)(copy.deepcopy(batch))
+            for axis in axes:
+                axis.before_partial_backward()
             backward = nested(axis.backward(is_last=True, has_examples=True) for axis in axes)
             with backward, probes.outside_forward_pass(self.device):
                 total.backward()

@@ -146,6 +146,10 @@ class ShardingAxis(Axis):
         if sharder.offloads:  # FSDP waits for the gradients' copies to the host, but not for those of stand-ins
             self.ctx.link.wait_for_gpu(torch.accelerator.current_stream().record_event())
 
+    def before_partial_backward(self) -> None:
+        for unit in self.root.units:
+            unit.reduce_only_if_reached()
+
     def after_trial(self) -> None:
         forget_forward(self.model)
 

@@ -104,6 +104,10 @@ class Unit:
         self._is_used_outside = False
         self._post_backward()
 
+    def reduce_only_if_reached(self) -> None:
+        """Send no zeros if the next backward pass does not reach this unit, although its forward pass has run."""
+        self._needs_reduction = False
+
     def skip_backward(self) -> None:
         self._needs_reduction = False
         if self._is_used_outside:
