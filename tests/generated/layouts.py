@@ -84,7 +84,8 @@ SPLIT = {**SEVERAL, "readers": lambda workers: 1}
 STAGES = {**SPLIT, "accumulate": "microbatches"}
 MESH = {"only": {"workers": ("workers2", "workers4")}, "resized": lambda workers: 6 - workers}
 HALVES = {**MESH, "readers": lambda workers: workers // 2}
-EXPERTS = {**MESH, "only": {**MESH["only"], "model": ("routed", "routed_generating")}}
+# The batches of own_generator are recorded in the same layout, by the tally model, which has no experts.
+EXPERTS = {**MESH, "only": {**MESH["only"], "model": ("routed", "routed_generating")}, "never": ("own_generator",)}
 # Gossip continues without a killed peer, and promises only a similar accuracy (docs/faults.md).
 PEERS = {**SEVERAL, "never": ("kill",)}
 
