@@ -34,6 +34,8 @@ def assert_passed(result):
 class Mistral(weft.Task):
     """With ``drops_window``, the split model builds its attention mask without the sliding window."""
 
+    length = 24
+
     def __init__(self, drops_window=False):
         self.drops_window = drops_window
 
@@ -46,7 +48,7 @@ class Mistral(weft.Task):
         return transformers.AutoModelForCausalLM.from_config(self.config(transformers))
 
     def data(self):
-        tokens = torch.randint(128, (12, 24))
+        tokens = torch.randint(128, (12, self.length))
         return tokens[4:], tokens[:4]
 
     def loss(self, model, batch):
@@ -59,11 +61,15 @@ class Mistral(weft.Task):
 
 
 class Qwen(Mistral):
-    """So many experts per token that rounding in 16 bits changes the choices of some tokens."""
+    """So many tokens and experts that rounding in 16 bits changes the choices of some tokens."""
+
+    length = 128
 
     def config(self, transformers):
         experts = {"num_experts": 64, "num_experts_per_tok": 2, "moe_intermediate_size": 16, "norm_topk_prob": True}
-        return transformers.Qwen3MoeConfig(**SIZES, **experts, num_hidden_layers=3, mlp_only_layers=[0])
+        return transformers.Qwen3MoeConfig(
+            **SIZES, **experts, num_hidden_layers=3, mlp_only_layers=[2], initializer_range=0.2
+        )
 
 
 @pytest.mark.warm("transformers.models.mistral.modeling_mistral")
