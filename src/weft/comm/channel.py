@@ -30,6 +30,7 @@ from weft.comm.link import Link, timeout_error
 from weft.comm.trace_spans import SECOND_THREAD
 from weft.errors import CommError
 from weft.utils.arithmetic import ceil_div
+from weft.utils.dtype_names import dtype_name
 
 ALIGN = 64
 MAX_QUEUED = 1024  # maximum number of unsent messages
@@ -259,7 +260,7 @@ def close_all(channels: Sequence[TensorChannel], why: CommError) -> None:
 
 
 def kinds_of(message: Message) -> list[tuple[str, list[int]]]:
-    return [(str(t.dtype).removeprefix("torch."), list(t.shape)) for t in message]
+    return [(dtype_name(t.dtype), list(t.shape)) for t in message]
 
 
 def pack_message(tag: Tag, message: Message) -> torch.Tensor:

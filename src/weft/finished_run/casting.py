@@ -14,14 +14,11 @@ from weft.errors import ConfigError, UnknownName
 from weft.resilience.checkpoint import StoredTensor
 from weft.resilience.checkpoint.same_model import QUANTIZATION_SETTINGS
 from weft.resilience.checkpoint.stored_tensor import block_rows
+from weft.utils.dtype_names import dtype_name
 
 DTYPES = {"bfloat16": torch.bfloat16, "float16": torch.float16, "float32": torch.float32}
 SHORT_NAMES = {"bf16": "bfloat16", "fp16": "float16", "fp32": "float32"}
 CHUNKS_PER_BLOCK = 4  # so that a 16-bit block and an unconverted chunk need no more memory than a float32 block
-
-
-def dtype_name(dtype: str | torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")
 
 
 def parse_dtype(dtype: str | torch.dtype) -> torch.dtype:

@@ -11,9 +11,9 @@ import msgspec
 import torch
 
 from weft.engine.model.huggingface_meta import Pretrained
-from weft.finished_run.casting import dtype_name
 from weft.finished_run.huggingface_weights import build_skeleton
 from weft.internals.integrations import DIFFUSERS_FLOAT32_MODULES, TRANSFORMERS_FLOAT32_MODULES
+from weft.utils.dtype_names import dtype_name
 
 
 def config_with_dtype(config: str, dtype: torch.dtype) -> str:

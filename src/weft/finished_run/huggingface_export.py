@@ -20,12 +20,13 @@ from weft.engine.model.huggingface_meta import META_KEY, Pretrained, plain_key
 from weft.engine.model.lazy_safetensors import FileTensor, LazyFile
 from weft.errors import CheckpointError, ConfigError, Incompatible, TaskError
 from weft.finished_run.adalora_ranks import without_pruned_ranks
-from weft.finished_run.casting import cast_state, dtype_name
+from weft.finished_run.casting import cast_state
 from weft.finished_run.huggingface_dtypes import config_with_dtype, float32_rule
 from weft.finished_run.huggingface_weights import WITHOUT_EXPORT, SavedWeights
 from weft.finished_run.tensor_files import write_safetensors
 from weft.resilience.checkpoint import Checkpoint, StoredTensor
 from weft.resilience.checkpoint.stored_tensor import bytes_of
+from weft.utils.dtype_names import dtype_name
 
 SHARD_BYTES = 5 * 10**9
 BASE_FOLDER = "base"

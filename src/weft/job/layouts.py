@@ -23,7 +23,8 @@ from weft.utils.shell_commands import format_arguments
 ALLREDUCE = "allreduce"
 ONE_HOST = "allreduce on one host"
 OFFLOADED = "sharded, offload=true"
-DEGREES = ("degree", "stages", "replicas", "data", "pipeline", "sharded", "tensor", "experts")  # they count workers
+#: The options whose values are numbers of workers.
+DEGREES = ("degree", "stages", "replicas", "data", "pipeline", "sharded", "tensor", "experts")
 
 
 class Layout(NamedTuple):

@@ -16,6 +16,7 @@ from weft.comm.collectives import as_bytes, byte_view
 from weft.comm.link import Link, all_gather_object
 from weft.errors import CheckpointError, DamagedCheckpoint
 from weft.resilience.checkpoint.state import decode, encode
+from weft.utils.dtype_names import dtype_name
 
 
 def to_safetensors(tensors: Mapping[str, Tensor]) -> bytes:
@@ -41,7 +42,7 @@ def broadcast_state(link: Link, root: int, state: dict[str, Any] | None) -> dict
     """
     tree, tensors = encode("the state for another worker", state) if link.rank == root else (None, {})
     flat = {name: tensor.detach().cpu().contiguous() for name, tensor in tensors.items()}
-    kinds = {name: (str(t.dtype).removeprefix("torch."), list(t.shape)) for name, t in flat.items()}
+    kinds = {name: (dtype_name(t.dtype), list(t.shape)) for name, t in flat.items()}
     tree, kinds, sent = all_gather_object(link, [tree, kinds, checksum([tree, kinds], flat)])[root]
     if link.rank != root:
         flat = {name: torch.empty(shape, dtype=getattr(torch, dtype)) for name, (dtype, shape) in kinds.items()}

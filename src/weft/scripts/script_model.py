@@ -19,11 +19,11 @@ from weft.engine.facts import BufferFact, DataFacts, Facts, ModelFacts, Optimize
 from weft.engine.gradients.collected_gradients import collect_gradients
 from weft.engine.machines import Machines
 from weft.engine.model.running_buffers import saved_buffers
-from weft.engine.optimizers.optimizer_state import dtype_name
 from weft.engine.update import Update
 from weft.errors import Incompatible
 from weft.patterns import registry
 from weft.patterns.gossip.peer import PeerModel
+from weft.utils.dtype_names import dtype_name
 
 
 def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: bool = True) -> Facts:
@@ -42,11 +42,13 @@ def facts_of(model: nn.Module, config: Config, hosts: list[list[int]], checks: b
     settled = saved_buffers(model) if config.pattern == "gossip" else ()
     described = ModelFacts(
         params=[
-            ParamFact(n, tuple(p.shape), dtype_name(p), p.numel() * p.element_size(), p.requires_grad, id(p) in sparse)
+            ParamFact(
+                n, tuple(p.shape), dtype_name(p.dtype), p.numel() * p.element_size(), p.requires_grad, id(p) in sparse
+            )
             for n, p in model.named_parameters()
         ],
         buffers=[
-            BufferFact(n, dtype_name(b), b.nbytes, id(b) in statistics or n in settled)
+            BufferFact(n, dtype_name(b.dtype), b.nbytes, id(b) in statistics or n in settled)
             for n, b in model.named_buffers()
         ],
     )

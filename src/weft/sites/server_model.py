@@ -18,7 +18,6 @@ from weft.engine.model.batch_placement import enter_training, place_model
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.epoch_schedule import scheduler_of
 from weft.engine.optimizers.hyperparameters import record_hyperparameters
-from weft.engine.optimizers.optimizer_state import dtype_name
 from weft.engine.preflight.learning_rates import ROUNDS, RunLength, forecast_rates, largest_rate
 from weft.engine.preflight.model import check_lazy, check_real, trainable
 from weft.engine.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
@@ -34,6 +33,7 @@ from weft.task import Parameters, Task
 from weft.task_support.progress import set_progress
 from weft.tasks.identity import identity_of
 from weft.utils.digests import hex_digest
+from weft.utils.dtype_names import dtype_name
 from weft.utils.manual_pages import with_page
 
 
@@ -79,7 +79,7 @@ def _describe_tensor(tensor: torch.Tensor) -> TensorInfo:
     values = sampled(tensor.detach()).cpu().flatten().real.double().nan_to_num(posinf=1e9, neginf=-1e9)
     values = values * (1 + torch.arange(len(values), dtype=torch.float64) * GOLDEN % 1)  # so that order matters
     sums = float(values.sum()), float(values.abs().sum())
-    return TensorInfo(tuple(tensor.shape), dtype_name(tensor), tensor.requires_grad, *sums)
+    return TensorInfo(tuple(tensor.shape), dtype_name(tensor.dtype), tensor.requires_grad, *sums)
 
 
 def describe_layers(model: nn.Module, optimizer: torch.optim.Optimizer) -> str:
@@ -119,11 +119,11 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
     facts = Facts(
         model=ModelFacts(
             params=[
-                ParamFact(n, tuple(p.shape), dtype_name(p), p.nbytes, n in params, False)
+                ParamFact(n, tuple(p.shape), dtype_name(p.dtype), p.nbytes, n in params, False)
                 for n, p in model.named_parameters()
             ],
-            buffers=[BufferFact(n, dtype_name(b), b.nbytes, False) for n, b in model.named_buffers()],
-            casting=Casting(dtype=dtype_name(next(iter(params.values())))),
+            buffers=[BufferFact(n, dtype_name(b.dtype), b.nbytes, False) for n, b in model.named_buffers()],
+            casting=Casting(dtype=dtype_name(next(iter(params.values())).dtype)),
         ),
         machines=Machines(why_device="the server only aggregates"),
         task=TaskFacts(

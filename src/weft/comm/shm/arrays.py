@@ -12,6 +12,8 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from weft.utils.dtype_names import dtype_name
+
 if TYPE_CHECKING:
     import torch
 
@@ -59,7 +61,7 @@ def _numpy_arrays(dtype: torch.dtype) -> Arrays:
     @functools.cache
     def combine(op: str) -> Combine:
         if op == "max" and dtype.is_complex:
-            raise ValueError(f"{name_of(dtype)} values have no order, so op 'max' is not supported. Use op 'sum'.")
+            raise ValueError(f"{dtype_name(dtype)} values have no order, so op 'max' is not supported. Use op 'sum'.")
         plus = np.add if op == "sum" else np.maximum
         held = _Scratch(lambda: np.empty(BLOCK // dtype.itemsize, kind))
 
@@ -88,7 +90,7 @@ def _torch_arrays(dtype: torch.dtype) -> Arrays:
     def combine(op: str) -> Combine:
         if dtype not in (torch.bfloat16, torch.float16):
             raise ValueError(
-                f"Tensors of dtype {name_of(dtype)} cannot be reduced. Use float16, bfloat16, or a wider dtype."
+                f"Tensors of dtype {dtype_name(dtype)} cannot be reduced. Use float16, bfloat16, or a wider dtype."
             )
         plus = torch.add if op == "sum" else torch.maximum
         # Accumulate in float32, so that a sum is rounded only once for any number of ranks.
@@ -130,7 +132,3 @@ def write_back(tensor: torch.Tensor, array: Array) -> None:
     import torch
 
     tensor.detach().copy_(torch.as_tensor(array).view(tensor.shape))
-
-
-def name_of(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")

@@ -9,7 +9,7 @@ from time import perf_counter
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from weft.comm.link import DEADLINE_S, Op, RoutingLink, Traffic, check_op
-from weft.comm.shm.arrays import flat_of, name_of, write_back
+from weft.comm.shm.arrays import flat_of, write_back
 from weft.comm.shm.plan import OUTSIDE, SCATTERED, CachedAllReduce, CachedCalls, CallPlan, make_cached_calls, make_plan
 from weft.comm.shm.region import (
     ARRIVED,
@@ -21,6 +21,7 @@ from weft.comm.shm.region import (
 from weft.comm.shm.sync import RankSync
 from weft.comm.shm.transfers import Transfers
 from weft.errors import CommError
+from weft.utils.dtype_names import dtype_name
 
 if TYPE_CHECKING:
     import torch
@@ -157,7 +158,7 @@ class ShmLink(RoutingLink):
         self.traffic.bytes_sent += sum(tensor.nbytes for tensor in sends.values())
 
     def _plan_of(self, name: str, mine: torch.Tensor, shape: int | str) -> CallPlan:
-        text = f"{name} of {name_of(mine.dtype)}[{shape}]"
+        text = f"{name} of {dtype_name(mine.dtype)}[{shape}]"
         text = f"{self.purpose}: {text}" if self.purpose else text
         return _cached(self._plans, (self._ranks.calls & 1, text), lambda: CallPlan(text))
 

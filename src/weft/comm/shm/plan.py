@@ -11,9 +11,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from weft.comm.shm.arrays import BLOCK, Array, Combine, arrays_of, name_of
+from weft.comm.shm.arrays import BLOCK, Array, Combine, arrays_of
 from weft.comm.shm.region import ARRIVED, HOME_SLOT, LINE, SCRATCH, SIGNATURE, SLOT, Region, align
 from weft.utils.arithmetic import ceil_div
+from weft.utils.dtype_names import dtype_name
 
 if TYPE_CHECKING:
     import torch
@@ -103,7 +104,7 @@ def make_plan(
     buffers = []
     for offset, shape, dtype in places:
         at = f" at heap byte {offset}" if offset >= 0 and not layout.small else ""
-        buffers.append(f"{name_of(dtype)}{list(shape)}{at}")
+        buffers.append(f"{dtype_name(dtype)}{list(shape)}{at}")
     return CallPlan(
         (purpose or f"{name}({argument})") + (f" of {' + '.join(buffers)}" if buffers else ""),
         rounds,

@@ -50,6 +50,7 @@ from weft.engine.side_effects import own_generators, undoing_side_effects, writa
 from weft.engine.step.forward_backward import ForwardBackward, Precision
 from weft.engine.tolerances import NOISE_MARGIN, NOISE_TRIALS, TOLERANCES, base_tolerance
 from weft.errors import CommError, Incompatible
+from weft.utils.dtype_names import dtype_name
 from weft.utils.start_timeline import mark_start
 from weft.utils.tracebacks import one_line
 from weft.verification import Check, short_reason
@@ -276,9 +277,8 @@ class SplitCheck:
         model = passes.worker.model
         if self._share(self._has_stage_generators)[0]:
             return "each stage draws other numbers from the task's own generator"
-        eps = PERTURBATION_EPS * torch.finfo(getattr(torch, self.dtype)).eps
         for trial in range(1, NOISE_TRIALS + 1):
-            with perturbed_parameters(model, eps, trial):
+            with perturbed_parameters(model, self.dtype, trial):
                 other = self._loss(passes, self.seed if self.keeps_kernels else self.seed + trial)
             if difference <= NOISE_MARGIN * abs(other - loss):
                 return "rounding or random numbers can change them that much"
@@ -312,13 +312,14 @@ class FloatDtypes(TorchDispatchMode):
         result = func(*args, **(kwargs or {}))
         for each in tree_leaves(result):
             if isinstance(each, Tensor):
-                self.names.add(str(each.dtype).removeprefix("torch."))
+                self.names.add(dtype_name(each.dtype))
         return result
 
 
 @contextmanager
-def perturbed_parameters(model: nn.Module, eps: float, seed: int) -> Iterator[None]:
-    """Change each parameter by a random fraction of up to ``eps``, in the same way on all ranks that hold it."""
+def perturbed_parameters(model: nn.Module, dtype: str, seed: int) -> Iterator[None]:
+    """Change each parameter by a random rounding error of ``dtype``, in the same way on all ranks that hold it."""
+    eps = PERTURBATION_EPS * torch.finfo(getattr(torch, dtype)).eps
     shards = [writable_part(p) for p in model.parameters() if is_continuous(p.dtype)]
     originals = [(shard, shard.to("cpu", copy=True)) for shard in shards if shard is not None]
     try:

@@ -32,8 +32,8 @@ def identical_blocks(blocks: Mapping[str, nn.Module], treatment_of: Callable[[st
     for names in by_structure.values():
         settings = [settings_of(blocks[name]) for name in names]
         keys = {key for each in settings for key in each}
-        # A value that differs in every block is its index, or derived from it, like a drop-path rate. Two blocks do not
-        # show that.
+        # A value that differs in every block is its index, or derived from it, like a drop-path rate. At least three
+        # blocks are needed to tell it from a real difference.
         compared = [key for key in keys if len({each.get(key) for each in settings}) < max(3, len(names))]
         by_settings = defaultdict(list)
         for name, each in zip(names, settings, strict=True):

@@ -17,6 +17,7 @@ from torch import Tensor
 from torch.utils.flop_counter import FlopCounterMode
 
 from weft.internals.training import FLOP_COUNT
+from weft.utils.dtype_names import dtype_name
 
 Formula = Callable[..., int]
 
@@ -151,4 +152,4 @@ def precision_of(name: str, operand: Tensor) -> str:
     backend = cudnn.conv if "conv" in name else torch.backends.cuda.matmul
     if operand.dtype == torch.float32 and backend.fp32_precision == "tf32":
         return "tf32"
-    return str(operand.dtype).removeprefix("torch.")
+    return dtype_name(operand.dtype)

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from weft.engine.facts import Casting
 from weft.errors import Incompatible
 from weft.internals.integrations import QUANTIZED_LAYERS
+from weft.utils.dtype_names import dtype_name
 
 
 def quantized_layers(model: nn.Module) -> dict[str, Any]:
@@ -70,7 +71,7 @@ def prevent_repacking(model: nn.Module) -> None:
 def check_not_cast(model: nn.Module, casting: Casting, who: str) -> None:
     """Raise Incompatible if ``casting`` would convert a floating-point tensor that holds packed 4-bit values."""
     for name, layer in quantized_layers(model).items():
-        dtype = str(layer.weight.dtype).removeprefix("torch.")
+        dtype = dtype_name(layer.weight.dtype)
         if layer.weight.is_floating_point() and dtype != casting.dtype and name not in casting.model:
             raise Incompatible(
                 f"{who}'s model packs the 4-bit weight {name!r} into a {dtype} tensor. Casting the model to "

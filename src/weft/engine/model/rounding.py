@@ -17,6 +17,7 @@ from torch.utils._pytree import tree_leaves
 
 from weft.engine.model.precision import without_compilation
 from weft.engine.tolerances import NOISE_MARGIN, NOISE_TRIALS
+from weft.utils.dtype_names import dtype_name
 
 aten = torch.ops.aten
 #: The kernels of these operators choose their summation order by the shapes of their inputs.
@@ -93,7 +94,7 @@ class RandomRounding(TorchDispatchMode):
         for tensor in tree_leaves(result):
             if not (isinstance(tensor, Tensor) and tensor.is_floating_point()):
                 continue
-            dtype = str(tensor.dtype).removeprefix("torch.")
+            dtype = dtype_name(tensor.dtype)
             if torch._C._current_autograd_node() is not None:
                 self.backward_dtypes.add(dtype)
             if getattr(func, "overloadpacket", None) in PRODUCTS and has_dense_values(tensor):

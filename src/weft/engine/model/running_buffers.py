@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.errors import TaskError
+from weft.utils.dtype_names import dtype_name
 
 #: The location of a buffer: its module's buffer dict, and its name there.
 BufferSlot = tuple[dict[str, Tensor | None], str]
@@ -164,7 +165,7 @@ def check_replacement(who: str, name: str, before: Tensor, now: Tensor | None) -
             "per-worker cache, make it a plain attribute of its module instead of a buffer."
         )
     if not torch.can_cast(now.dtype, before.dtype):
-        new, old = (str(tensor.dtype).removeprefix("torch.") for tensor in (now, before))
+        new, old = (dtype_name(tensor.dtype) for tensor in (now, before))
         raise TaskError(
             f"{who} assigns a tensor of dtype {new} to buffer {name!r}, which has dtype {old}. Create the buffer with "
             "its final dtype."

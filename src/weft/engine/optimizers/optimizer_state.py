@@ -20,6 +20,7 @@ from weft.engine.optimizers.elementwise_optimizers import PER_PARAMETER, is_per_
 from weft.errors import CheckpointError, Incompatible
 from weft.resilience.checkpoint.state import encode
 from weft.resilience.checkpoint.stored_tensor import StoredMean, StoredTensor
+from weft.utils.dtype_names import dtype_name
 
 
 def optimizer_state_by_name(optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
@@ -226,15 +227,11 @@ def shapes(state: Mapping[str, Any]) -> dict[str, Any]:
     Scalars such as the step count keep their values.
     """
     return {
-        key: {"shape": list(value.shape), "dtype": dtype_name(value)}
+        key: {"shape": list(value.shape), "dtype": dtype_name(value.dtype)}
         if isinstance(value, torch.Tensor) and (value.dim() or key not in PER_PARAMETER)
         else plain(value)
         for key, value in state.items()
     }
-
-
-def dtype_name(tensor: torch.Tensor) -> str:
-    return str(tensor.dtype).removeprefix("torch.")
 
 
 #: The types of optimizer state that can be sent to other workers.
@@ -259,7 +256,7 @@ def plain(value: Any) -> Any:
             f"The optimizer stores a {type(value).__name__} for a parameter, but patterns that split the model can "
             "save only tensors and plain values. Store each tensor under its own key, or use --pattern allreduce."
         )
-    return [value.item(), dtype_name(value)] if isinstance(value, torch.Tensor) else value
+    return [value.item(), dtype_name(value.dtype)] if isinstance(value, torch.Tensor) else value
 
 
 def scalar(kind: Any) -> Any:

@@ -32,6 +32,7 @@ from weft.engine.model.batch_placement import (
 )
 from weft.engine.preflight.abridgement import Abridgement
 from weft.task import Task
+from weft.utils.dtype_names import dtype_name
 
 PROBE_EXAMPLES = MAX_LIST_NAMES  # examples
 MAX_TRIALS = 40  # tensors that are still undecided after this many trials are cast
@@ -80,7 +81,7 @@ def choose(
     if inputs and not inputs.keys() <= {n for batch in batches(size) for n in floats_of(batch)}:
         size = PROBE_EXAMPLES  # a list has a tensor for each example, and each one must be tried
     trial = CastingSearch(task, model, batches, dtype, size)
-    name = str(dtype).removeprefix("torch.")
+    name = dtype_name(dtype)
     kept = trial.largest_working_subset([*(("model", n) for n in of_model), *(("inputs", n) for n in inputs)])
     casting = casting_of(name, kept)
     cut = {f"Input {n}": t for n, t in inputs.items() if n not in casting.inputs}
@@ -158,7 +159,7 @@ class CastingSearch:
         if self.trials_left == 0:
             return False
         self.trials_left -= 1
-        casting = casting_of(str(self.dtype).removeprefix("torch."), kept)
+        casting = casting_of(dtype_name(self.dtype), kept)
         place = BatchPlacer(self.device, casting)
         train, *held_out = (place(batch, self.size) for batch in self.batches(self.size))
         numbers = (*self.model.named_parameters(), *self.model.named_buffers())
@@ -189,7 +190,7 @@ def precision_warning(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype)
         error = float((numbers - numbers.float().double()).abs().max()) if len(numbers) else 0.0
         spread = float(numbers.std(correction=0)) if len(numbers) else 0.0
         if error > MAX_RELATIVE_ROUNDING * spread > 0:
-            kind = str(dtype).removeprefix("torch.")
+            kind = dtype_name(dtype)
             return (
                 f"{name} of {type(task).__name__} is float64, but is cast to {kind} to match the model. This rounds "
                 f"it by {error:.3g} or more, while it varies by only {spread:.3g}. Take differences in float64 before "

@@ -30,6 +30,7 @@ from weft.engine.update import ClipNorm, Dense, Entry, Update, norm
 from weft.errors import TaskError
 from weft.patterns.allreduce.pattern import CACHE_LINE_BYTES
 from weft.utils.arithmetic import ceil_div
+from weft.utils.dtype_names import dtype_name
 
 BLOCK = 64 << 10  # elements summed at a time, small enough to stay in the cache
 
@@ -48,7 +49,7 @@ def _why_not_shareable(params: dict[str, nn.Parameter]) -> str:
     """Explain why the parameters cannot move into one buffer in shared memory, or return ""."""
     if any(p.device.type != "cpu" for p in params.values()):
         return "the parameters are not on the CPU"
-    if len(dtypes := sorted({str(p.dtype).removeprefix("torch.") for p in params.values()})) > 1:
+    if len(dtypes := sorted({dtype_name(p.dtype) for p in params.values()})) > 1:
         return f"the parameters have several dtypes ({', '.join(dtypes)})"
     if part := next((name for name, p in params.items() if not owns_storage(p)), ""):
         return f"parameter {part} is a view of a larger tensor, or not contiguous"

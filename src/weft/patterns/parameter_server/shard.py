@@ -41,13 +41,14 @@ from weft.resilience.checkpoint import check_same_model
 from weft.resilience.checkpoint.same_model import fixed_shape
 from weft.task import Parameters
 from weft.task_support.progress import current_step, set_progress
+from weft.utils.dtype_names import dtype_name
 
 BLOCK = 1 << 18  # elements per block, so that aggregation stays in the CPU cache
 
 
 def describe(model: nn.Module) -> list[tuple[str, list[int], str]]:
     """Return the name, shape and dtype of each parameter and buffer."""
-    return [(n, list(fixed_shape(n, t)), str(t.dtype).removeprefix("torch.")) for n, t in tensors_of(model).items()]
+    return [(n, list(fixed_shape(n, t)), dtype_name(t.dtype)) for n, t in tensors_of(model).items()]
 
 
 def untrained(model: nn.Module, facts: Facts) -> list[Tensor]:

@@ -38,6 +38,7 @@ from weft.engine.preflight.phases.training import TrainingFindings
 from weft.engine.preflight.tried_task import TriedTask
 from weft.machine.linux import processor_name
 from weft.task import Parameters
+from weft.utils.dtype_names import dtype_name
 from weft.utils.manual_pages import with_page
 
 
@@ -185,7 +186,7 @@ def param_facts(setup: ModelSetup, sparse: Collection[str]) -> list[ParamFact]:
     abridgement = Abridgement.of(setup.model)
     sparse = set(abridgement.extend(sparse))
     return [
-        ParamFact(n, tuple(p.shape), str(p.dtype).removeprefix("torch."), p.nbytes, n in setup.params, n in sparse)
+        ParamFact(n, tuple(p.shape), dtype_name(p.dtype), p.nbytes, n in setup.params, n in sparse)
         for n, p in abridgement.full_size(setup.model.named_parameters()).items()
     ]
 
@@ -200,7 +201,7 @@ def buffer_facts(trial: TriedTask) -> list[BufferFact]:
     abridgement = Abridgement.of(trial.model)
     written = set(abridgement.extend(trial.written_buffers))
     return [
-        BufferFact(n, str(b.dtype).removeprefix("torch."), b.nbytes, n in written)
+        BufferFact(n, dtype_name(b.dtype), b.nbytes, n in written)
         for n, b in abridgement.full_size(trial.model.named_buffers()).items()
     ]
 

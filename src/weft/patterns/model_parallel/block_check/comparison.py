@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.engine.checks.check_errors import containing_errors
-from weft.engine.checks.split_loss import PERTURBATION_EPS, SplitCheck, perturbed_parameters
+from weft.engine.checks.split_loss import SplitCheck, perturbed_parameters
 from weft.engine.model.block_kinds import identical_blocks
 from weft.engine.model.blocks import find_blocks
 from weft.engine.model.experts import enclosing_layers
@@ -103,9 +103,8 @@ class BlockCheck:
             return
 
         # Rule out what slightly different parameters and other random numbers can cause too.
-        eps = PERTURBATION_EPS * torch.finfo(getattr(torch, self.loss_check.dtype)).eps
         for trial in range(1, NOISE_TRIALS + 1):
-            with perturbed_parameters(passes.worker.model, eps, trial):
+            with perturbed_parameters(passes.worker.model, self.loss_check.dtype, trial):
                 noise = self._largest_distances(measure(seed + trial), found, scales)
             is_suspect &= errors > NOISE_MARGIN * noise
             if not is_suspect.any():

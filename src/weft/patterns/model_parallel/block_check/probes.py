@@ -1,4 +1,4 @@
-"""What the unsplit and the split pass of the check both do to a block, so that their results are comparable."""
+"""Helpers that measure a block in the same way in the unsplit and the split model."""
 
 from __future__ import annotations
 

@@ -19,6 +19,7 @@ from weft.engine.model.autograd_graph import nodes_behind
 from weft.engine.side_effects import preserve_gradients
 from weft.patterns.model_parallel.block_check import probes
 from weft.patterns.model_parallel.block_check.probes import Inputs, sketch
+from weft.utils.dtype_names import dtype_name
 from weft.utils.tracebacks import one_line
 
 
@@ -35,6 +36,8 @@ class RecordedCall(msgspec.Struct, kw_only=True):
 
 
 class Summary(msgspec.Struct, kw_only=True):
+    """The serializable part of a ``Reference``."""
+
     calls: list[RecordedCall] = []
     sketches: dict[str, list[float]] = {}  # by label
     siblings: list[list[str]] = []  # groups of labels, each with the gradients of one block
@@ -43,6 +46,8 @@ class Summary(msgspec.Struct, kw_only=True):
 
 @dataclass
 class Reference:
+    """The recorded inputs of the unsplit blocks, and sketches of their outputs and gradients."""
+
     summary: Summary = field(default_factory=Summary)
     tensors: list[Tensor] = field(default_factory=list)  # in host memory
 
@@ -61,7 +66,7 @@ class Reference:
 
     def broadcast(self, link: Link) -> None:
         """Give all ranks the reference of the first."""
-        layouts = [(list(tensor.shape), str(tensor.dtype).removeprefix("torch.")) for tensor in self.tensors]
+        layouts = [(list(tensor.shape), dtype_name(tensor.dtype)) for tensor in self.tensors]
         summary, layouts = all_gather_object(link, (self.summary, layouts))[0]
         if link.rank:
             self.summary = msgspec.convert(summary, Summary)

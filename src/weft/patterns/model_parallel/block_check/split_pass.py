@@ -1,7 +1,7 @@
 """Repeats the recorded calls within a forward pass of the split model, and runs their backward pass.
 
 The gradients take the path of a training step. All local batches compute the same calls, each with another weight, so
-that a sum over the wrong workers shows.
+that the check detects a reduction over the wrong workers.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Complete(Exception):
 
 
 class SplitPass:
-    """One such pass. All workers run it together."""
+    """Replays the recorded calls on the split model. All workers must run it together."""
 
     def __init__(self, passes: SplitPasses, reference: Reference) -> None:
         self.passes = passes

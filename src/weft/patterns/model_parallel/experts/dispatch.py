@@ -21,12 +21,13 @@ from weft.engine.model.experts import count_experts
 from weft.errors import Mismatch
 from weft.patterns.model_parallel.experts.local_experts import Forward, Routing, add_rows, run_shards, take_rows
 from weft.utils.arithmetic import ceil_div
+from weft.utils.dtype_names import dtype_name
 
 INDEX_DTYPE = torch.int32  # in messages
 
 
 class CallKind(msgspec.Struct, frozen=True, array_like=True):
-    """What the workers must agree on to share an all-to-all. A worker without tokens learns it from the others."""
+    """The settings that all calls in one all-to-all share. A worker without tokens receives them from the others."""
 
     layer: int
     features: int
@@ -85,13 +86,14 @@ class Dispatcher:
 
     def _kind_of(self, routing: Routing) -> CallKind:
         device_type = self.device.type
+        has_autocast = torch.is_autocast_enabled(device_type)
         return CallKind(
             layer=self.layer,
             features=routing.tokens.shape[1],
             top_k=routing.indices.shape[1],
-            dtypes=tuple(name_of(each.dtype) for each in routing),
+            dtypes=tuple(dtype_name(each.dtype) for each in routing),
             needs_gradients=self.needs_gradients(routing),
-            autocast=name_of(torch.get_autocast_dtype(device_type)) if torch.is_autocast_enabled(device_type) else None,
+            autocast=dtype_name(torch.get_autocast_dtype(device_type)) if has_autocast else None,
             is_training=self.module.training,
         )
 
@@ -180,7 +182,3 @@ def bytes_by_row(matrix: Tensor) -> Tensor:
 
 def transposed(counts: Sizes) -> Sizes:
     return list(zip(*counts, strict=True))
-
-
-def name_of(dtype: torch.dtype) -> str:
-    return str(dtype).removeprefix("torch.")

@@ -31,6 +31,7 @@ from weft.engine.model.deferred_init import tensors_of
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.pipeline.surprises import Needs, Surprise
 from weft.patterns.model_parallel.torch_functions import value_inputs, with_stand_in
+from weft.utils.dtype_names import dtype_name
 
 LEARNED = "_weft_learned"  # tensor attribute: the tape's number, and the tensor's number on that tape
 STATE = (-1, -1)  # its value for parameters and running buffers
@@ -254,7 +255,7 @@ class Tape(TorchFunctionMode):
                 if each is value:
                     return ["same", index]
             seen.append(self._adopt(value, next(self._tensor_numbers)))
-            return [str(value.dtype).removeprefix("torch."), value.requires_grad, *value.shape]
+            return [dtype_name(value.dtype), value.requires_grad, *value.shape]
         kind = type(value)
         if CONTAINERS.get(kind.__name__) is kind:
             return [kind.__name__, *(self._encode(each, seen) for each in (value.items() if kind is dict else value))]

@@ -57,7 +57,7 @@ def check_codec(compress: str, copies: str, number: int) -> None:
 
 class ReplicaPlan(AxisPlan):
     name = DATA
-    part = "part"  # what the plan calls that which the workers have in common
+    part = "part"  # the plan's word for the replicated parameters
 
     def summed(self, params: Sequence[ParamFact]) -> list[ParamFact]:
         """Return the parameters whose gradients are summed along this axis."""

@@ -21,7 +21,7 @@ MESSAGE_COPIES = 4
 
 
 class ExpertPlan(AxisPlan):
-    """Assumes that all experts get equally many tokens."""
+    """The costs of expert parallelism, assuming that all experts receive the same number of tokens."""
 
     name = EXPERTS
 

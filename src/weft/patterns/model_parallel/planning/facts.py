@@ -100,7 +100,7 @@ class TensorFacts(FamilyFacts, frozen=True, kw_only=True):
     sequence_sharded_modules: list[str] = []  # row-parallel modules whose output is sharded along dimension -2
     entered: list[str] = []  # blocks that may receive a full input and continue with sequence shards
     sequence_gather_blocks: list[str] = []  # the sequence is gathered after them
-    full_sequence_layers: list[str] = []  # they get it as plain tensors, for example to route tokens to experts
+    full_sequence_layers: list[str] = []  # layers that need the full sequence, for example to route tokens
 
     def scaled(self, ratio: float) -> TensorFacts:
         """Return the costs for a local batch of ``ratio`` times as many examples."""

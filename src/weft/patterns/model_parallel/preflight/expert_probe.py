@@ -25,7 +25,7 @@ from weft.patterns.model_parallel.preflight.split_trial import SplitTrial
 from weft.utils.arithmetic import ceil_div
 from weft.utils.tracebacks import one_line
 
-#: It allows for 16 bits. The run's ``split_blocks`` check makes the precise comparison.
+#: The tolerance covers 16-bit rounding. The run's ``split_blocks`` check makes the precise comparison.
 TOLERANCE = 2**-5
 LEAST_CROWD = 256  # the number of tokens that one expert must accept, even if a micro-batch has fewer
 NOT_CALLED = "the trial step did not call it"

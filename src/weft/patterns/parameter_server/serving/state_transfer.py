@@ -10,11 +10,11 @@ import msgspec
 import numpy as np
 import torch
 
-from weft.engine.optimizers.optimizer_state import dtype_name
 from weft.errors import CommError, WeftError
 from weft.patterns.parameter_server import messages as m
 from weft.patterns.parameter_server.tensor_layout import bytes_of, tensor_view
 from weft.resilience.checkpoint import state as tree
+from weft.utils.dtype_names import dtype_name
 
 
 def encode_state(
@@ -23,7 +23,7 @@ def encode_state(
     """Encode a shard's state as a message and a payload, which holds its tensors or ``copies`` of them."""
     encoded, tensors = tree.encode("server", state)
     tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].itemsize))  # so that each is aligned
-    described = [(name, list(t.shape), dtype_name(t)) for name, t in tensors.items()]
+    described = [(name, list(t.shape), dtype_name(t.dtype)) for name, t in tensors.items()]
     message = m.State(epoch, shard, version, msgspec.json.encode(encoded), described)
     return message, [bytes_of(t.detach().clone() if copies else t.detach()) for t in tensors.values()]
 

@@ -31,6 +31,7 @@ from weft.scripts.attached.random_numbers import seed_all
 from weft.scripts.attached.script_state import is_generator, script_variables
 from weft.scripts.checksums import are_close, checksum
 from weft.scripts.spec import TrialSettings
+from weft.utils.dtype_names import dtype_name
 
 #: The cap on GradScaler's initial scale. The default overflows early, at a step that depends on the worker count.
 MAX_LOSS_SCALE = 256.0
@@ -265,9 +266,7 @@ class EquivalenceTrial:
         relative = math.hypot(*gaps.values()) / (their_norm or own_norm or 1.0)
         tolerance = self.settings.tolerance
         if tolerance is None:
-            tolerance = max(
-                TOLERANCES["script"].get(str(dtype).removeprefix("torch."), 0.0) for dtype in self.replay.dtypes
-            )
+            tolerance = max(TOLERANCES["script"].get(dtype_name(dtype), 0.0) for dtype in self.replay.dtypes)
         if relative <= tolerance:
             self._largest = max(self._largest, relative)
             return ""

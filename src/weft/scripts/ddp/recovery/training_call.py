@@ -31,6 +31,7 @@ from weft.scripts.recorder import describe_pattern
 from weft.scripts.request import has_settings
 from weft.scripts.spec import say
 from weft.user_code.patching import Patches
+from weft.utils.dtype_names import dtype_name
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
 from weft.verification import Check, Verifier, is_due
@@ -231,7 +232,7 @@ class TrainingCall:
         if self.resumed is None or not self._is_exact or not (is_exact or self._count <= 2):
             return
         before = self._losses[self._count]
-        dtype = str(loss.dtype).removeprefix("torch.") if loss.is_cpu else "bfloat16"  # a script may use autocast
+        dtype = dtype_name(loss.dtype) if loss.is_cpu else "bfloat16"  # a script may use autocast
         outcome = compare_repeated_loss(value, before, is_exact, dtype)
         if outcome == "unclear":
             self.verifier.skipped(Check.REPEATED_LOSSES, describe_unclear_loss(self._step + 1, value, before))
