@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import resource
 import sys
 import tempfile
 import time
@@ -31,10 +30,10 @@ import weft
 sys.path.insert(0, str(Path(__file__).parents[1]))  # the simulator is part of the tests
 
 from tests.support import planned_runs
+from tests.support.planned_runs import limit_memory
 
 Say = Callable[[str], None]
 GIB = 2**30
-LIMIT_BYTES = 2_500_000_000
 LARGE = ("Llama8B", "Qwen30B", "GptOss120B")
 
 LLAMA2_7B = {"width": 4096, "layers": 32, "hidden": 11008, "vocabulary": 32000}
@@ -190,9 +189,6 @@ def published(say: Say, is_quick: bool) -> dict[str, float]:
 
 
 def large(say: Say, is_quick: bool) -> dict[str, float]:
-    def limit_memory() -> None:
-        resource.setrlimit(resource.RLIMIT_DATA, (LIMIT_BYTES, LIMIT_BYTES))
-
     say(f"{'model':<12}{'hardware':<10}{'seconds':>8}  answer")
     cases = [(task, hardware) for task in LARGE for hardware in ("8xH100", "8x8xH100")]
     times = []

@@ -3,24 +3,19 @@
 from __future__ import annotations
 
 import json
-import resource
 import shlex
 
 import pytest
 import typer
 from tests.support import planned_runs
 from tests.support.command_line import target, weft_command
+from tests.support.planned_runs import limit_memory
 from tests.support.traces import Layers
 
 import weft
 from weft.cli import app
 
-LIMIT_BYTES = 2_500_000_000
 PARAMETERS = {"Llama8B": 8.03e9, "Qwen30B": 30.5e9, "GptOss120B": 116.8e9}  # from the models' cards
-
-
-def limit_memory():
-    resource.setrlimit(resource.RLIMIT_DATA, (LIMIT_BYTES, LIMIT_BYTES))
 
 
 @pytest.mark.parametrize(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import resource
 import shlex
 import subprocess
 import sys
@@ -20,6 +21,11 @@ GPUS = 4
 SIZES = (70, 130, 260)
 ARCHITECTURES = ("Llama", "Gpt2", "Vit")
 TIMEOUT_S = 600
+LIMIT_BYTES = 2_500_000_000  # for each process that plans a large model
+
+
+def limit_memory() -> None:
+    resource.setrlimit(resource.RLIMIT_DATA, (LIMIT_BYTES, LIMIT_BYTES))
 
 
 def weft(*arguments: str, **options: Any) -> str:

@@ -8,12 +8,14 @@ import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from weft.plan import HardwarePlan
 from weft.report.run_display import RunDisplay
 from weft.report.safe_console import SafeConsole
 from weft.utils.safe_text import escape_controls
+
+if TYPE_CHECKING:
+    from weft.plan import HardwarePlan
 from weft.utils.status import status_to
 
 SIGPIPE_STATUS = 141  # the exit status that shells report for SIGPIPE

@@ -32,6 +32,11 @@ class WorkerResources(msgspec.Struct, frozen=True, array_like=True):
     host: HostMemory | None = None  # None if its host is like the first
 
 
+def host_by_rank(hosts: Sequence[Sequence[int]]) -> dict[int, int]:
+    """Return the index of each rank's host. ``hosts`` lists the ranks on each host."""
+    return {rank: host for host, ranks in enumerate(hosts) for rank in ranks}
+
+
 def equalized(speeds: Sequence[float]) -> list[float]:
     """Give the speeds that count as equal one value, which is their median."""
     groups: list[list[float]] = []

@@ -1,4 +1,4 @@
-"""What a trace on tensors without values has found out about a task. This module does not import torch."""
+"""The results of tracing a task on fake tensors. This module does not import torch."""
 
 from __future__ import annotations
 

@@ -252,7 +252,7 @@ def plan_of(config: Config, facts: Facts, transport: str, is_complete: bool, is_
         steps=0,
         epochs=None,
         batch=config.batch,
-        num_parameters=sum(math.prod(p.shape) for p in facts.model.params),
+        num_parameters=facts.model.num_parameters,
         num_trainable=sum(math.prod(p.shape) for p in facts.model.params if p.trainable),
         train_examples=None,
         test_examples=0,

@@ -220,11 +220,17 @@ def option(name: str, resuming: bool, is_open: bool, unset: str) -> inspect.Para
     return inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=Annotated[kind, info])
 
 
+def flag_of(name: str) -> str:
+    """Return the command-line flag for the argument ``name``, such as "--deadline" for "deadline_s"."""
+    flags = SETTINGS[name].flags if name in SETTINGS else ()
+    return flags[0] if flags else f"--{name.replace('_', '-')}"
+
+
 def flags_for(arguments: Mapping[str, Any]) -> list[str]:
     """Return the command-line words for the run settings among ``arguments``."""
     words = []
     for name in filter(SETTINGS.__contains__, arguments):
-        flag = (*SETTINGS[name].flags, f"--{name.replace('_', '-')}")[0]
+        flag = flag_of(name)
         words += [flag] if arguments[name] is True else [flag, str(arguments[name])]
     return words
 

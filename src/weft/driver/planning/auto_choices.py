@@ -27,7 +27,7 @@ from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.placement import place_processes
 from weft.driver.planning.transport import pick_transport
 from weft.engine.facts import Facts, OptimizerFacts
-from weft.engine.machines import Machines
+from weft.engine.machines import Machines, host_by_rank
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.job.measurements import MeasureRequest, pair_name
@@ -316,7 +316,7 @@ def representative_pairs(
     Returns a dict that maps every pair of neighbors to the benchmarked pair on the same hosts. Between hosts, that is
     their first ranks under any layout, so the measurement during the preflight has usually covered it.
     """
-    host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
+    host_of = host_by_rank(hosts)
     first: dict[tuple[int, int], tuple[int, int]] = {}
     pairs = sorted({pair for each in neighbours.values() for pair in each})
     result = {}
@@ -334,7 +334,7 @@ def neighbour_speed(
     hosts: Sequence[Sequence[int]],
 ) -> LinkSpeed:
     """Return the speed of the slowest of ``pairs``. They all send at once, so those on the same hosts share a link."""
-    host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
+    host_of = host_by_rank(hosts)
     users = Counter(proxies[a, b] for a, b in pairs if host_of.get(a) != host_of.get(b))
     speed = results.among([proxies[pair] for pair in pairs])
     return LinkSpeed(speed.latency_s, speed.bytes_per_s / max(users.values(), default=1))

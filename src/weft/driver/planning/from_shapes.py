@@ -59,7 +59,7 @@ def choose_from_facts(config: Config, facts: Facts, transport: TransportChoice, 
 
 
 def plan_without_preflight(config: Config, session: Session, observer: OutputReceiver) -> Plan:
-    """Return the plan of a run on the session's machines, whose preflight has not fit. It predicts no times."""
+    """Return the plan of a run on the session's machines, for a preflight that ran out of memory. It has no times."""
     notes = [
         with_page(f"The preflight does not fit in memory, so this plan follows from shapes. {NOT_CHECKED}", "planning")
     ]

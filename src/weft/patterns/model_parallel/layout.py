@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from weft.engine.machines import host_by_rank
 from weft.errors import ConfigError
 
 DATA = "data"
@@ -130,7 +131,7 @@ class MeshLayout:
 
     def crossing(self, axis: str, hosts: Sequence[Sequence[int]]) -> list[tuple[int, ...]]:
         """Return the groups along ``axis`` that span several hosts. ``hosts`` lists the ranks on each host."""
-        host_of = {rank: k for k, ranks in enumerate(hosts) for rank in ranks}
+        host_of = host_by_rank(hosts)
         return [ranks for ranks in self.groups(axis) if len({host_of.get(rank) for rank in ranks}) > 1]
 
     def check(self, workers: int) -> None:

@@ -20,7 +20,7 @@ from weft.report.formatting import format_bytes, format_count, format_metric, fo
 from weft.report.html_elements import PageSection, concat, html_table, markup, note
 from weft.report.redaction import Redaction
 from weft.report.templating import render_template
-from weft.settings.run_settings import SETTINGS
+from weft.settings.run_settings import flag_of
 from weft.storage.atomic import write_atomically
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.folder import PAGE
@@ -241,8 +241,7 @@ def reproduce_command(found: Comparison, configs: Mapping[str, Mapping[str, Any]
     else:
         words += [word for name, value in found.task_options.items() for word in ("-t", f"{name}={value}")]
     for name, value in found.settings.items():
-        flag = next(iter(SETTINGS[name].flags), "") if name in SETTINGS else ""
-        words += [flag or f"--{name.replace('_', '-')}", _text(value)]
+        words += [flag_of(name), _text(value)]
     if found.max_slowdown:
         words += ["--max-slowdown", _text(found.max_slowdown)]
     if found.hosts:

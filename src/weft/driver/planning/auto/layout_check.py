@@ -39,7 +39,7 @@ class Checked(NamedTuple):
         reason: Why the layout is dropped, if it is.
         fit: The change with which it fits in memory, if it needs one.
         lacks_gpu_memory: Whether that is the reason.
-        failure: The lack of memory, if one is the reason.
+        failure: The out-of-memory failure, if the layout is dropped because of one.
     """
 
     choices: Choices | None = None

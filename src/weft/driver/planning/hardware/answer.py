@@ -1,4 +1,4 @@
-"""Checks a request for a plan on other hardware, runs the search, and puts the answer together."""
+"""Validates a request to plan for other hardware, runs the search, and builds the ``HardwarePlan``."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from weft.job.spec import Job
 from weft.machine.gpu_table import ATTENTION_EFFICIENCY, BANDWIDTH_EFFICIENCY, MATMUL_EFFICIENCY
 from weft.patterns import registry
 from weft.plan import HardwarePlan, LayoutEstimate
-from weft.settings.run_settings import DEFAULTS, SETTINGS, flags_for
+from weft.settings.run_settings import DEFAULTS, SETTINGS, flag_of, flags_for
 from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import assignments, weft_command
 from weft.utils.status import report_status
@@ -44,7 +44,7 @@ def check_settings(hardware: Hardware, settings: Mapping[str, Any], cluster: str
     }
     for name, values in allowed.items():
         if (value := {**settings, "cluster": cluster}.get(name)) not in values:
-            flag = f"--{name.replace('_', '-')}"
+            flag = flag_of(name)
             raise Incompatible(
                 f"{flag} {value} conflicts with --hardware, which plans for one worker on each of its {hardware.gpus} "
                 f"GPUs, connected by NCCL. Remove {flag}."

@@ -71,8 +71,8 @@ class ShapeMode(TorchDispatchMode):
     in training, with a dense mask for each attention layer.
 
     Attributes:
-        observer: Is called after each operator.
-        reads: The user's line behind each call of ``item()`` that has got one of the ``stand_ins``.
+        observer: A callback that runs after each operator.
+        reads: The user's line behind each call of ``item()`` that returned one of the ``stand_ins``.
     """
 
     def __init__(self) -> None:
@@ -107,8 +107,7 @@ class ShapeMode(TorchDispatchMode):
 
     def _run(self, func: Any, args: Any, kwargs: dict[str, Any]) -> Any:
         inputs = tensors_of((args, kwargs))
-        is_view = func.is_view or func is aten._unsafe_view.default
-        if is_view and not isinstance(args[0], FakeTensor):
+        if returns_view(func) and not isinstance(args[0], FakeTensor):
             return func(*args, **kwargs)
         if all(map(self.has_values, inputs)):
             return self._run_if_small(func, args, kwargs)
@@ -135,7 +134,7 @@ class ShapeMode(TorchDispatchMode):
             args = (args[0], [part for index in args[1] for part in self._as_positions(index)])
         key = (func, repr(map_leaves(Tensor, layout_of, (args, kwargs))))
         if key in self._results:
-            viewed = args[0] if func.is_view or func is aten._unsafe_view.default else None
+            viewed = args[0] if returns_view(func) else None
             return map_leaves(TensorLayout, partial(self._new_fake, viewed), self._results[key])
 
         args, kwargs = map_leaves(Tensor, self.fake_like, (args, kwargs))
@@ -157,8 +156,9 @@ class ShapeMode(TorchDispatchMode):
 
     def _as_positions(self, index: Tensor | None) -> tuple[Tensor | None, ...]:
         """Convert a real mask, such as ``labels != -100``, to indices, whose number is part of their shape."""
-        is_known_mask = index is not None and index.dtype == torch.bool and index.dim() and self.has_values(index)
-        return index.nonzero(as_tuple=True) if index is not None and is_known_mask else (index,)
+        if index is not None and index.dtype == torch.bool and index.dim() and self.has_values(index):
+            return index.nonzero(as_tuple=True)
+        return (index,)
 
     def _read(self, func: Any, tensor: Tensor) -> bool | int | float:
         self.reads.append(users_line(traceback.walk_stack(inspect.currentframe())))
@@ -169,8 +169,12 @@ class ShapeMode(TorchDispatchMode):
         return self.stand_ins.number if tensor.is_floating_point() else self.stand_ins.integer
 
 
+def returns_view(func: Any) -> bool:
+    return func.is_view or func is aten._unsafe_view.default
+
+
 def dense_tensors(tree: Any) -> list[Tensor]:
-    """Leave out sparse tensors, which have no storage of their own."""
+    """Return the dense tensors in ``tree``. Sparse tensors have no storage of their own."""
     return [each for each in tensors_of(tree) if each.layout == torch.strided]
 
 

@@ -8,7 +8,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import torch
 from msgspec.structs import replace
@@ -44,7 +44,7 @@ from weft.engine.preflight.shapes.model_facts import casting_for, describe_model
 from weft.engine.preflight.shapes.operator_time import OperatorTimer
 from weft.engine.preflight.shapes.shape_mode import NeedsValues, ShapeMode, storages_of
 from weft.engine.preflight.shapes.tracer import Tracer, describe_error
-from weft.engine.shapes import Shapes, TracedPass, TracedValidation
+from weft.engine.shapes import Shapes, Trace, TracedPass
 from weft.engine.step.global_batch.gather import gathering
 from weft.engine.step_options import StepOptions, validation_batch_size
 from weft.errors import Incompatible
@@ -57,7 +57,6 @@ from weft.utils.status import report_status
 
 CPU = torch.device("cpu")
 ANY_GPU = GPUS["A100"]  # gives the relative times of the blocks on a device of unknown speed
-Trace = TypeVar("Trace", TracedPass, TracedValidation)
 
 
 def trace_task(request: PreflightRequest, device: torch.device, gpu: Gpu | None, recompute: Sequence[float]) -> Shapes:
@@ -200,7 +199,7 @@ def add_validation(shapes: Shapes, request: PreflightRequest, setup: DataSetup, 
 
 
 def largest_microbatch(request: PreflightRequest) -> int:
-    """With ``auto``, the workers of one host may have to compute the global batch."""
+    """Return the largest possible micro-batch size. With ``auto``, one host may compute the global batch."""
     return ceil_div(request.config.batch, request.per_host) if request.config.auto else request.local_batch
 
 

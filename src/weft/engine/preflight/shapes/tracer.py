@@ -38,7 +38,7 @@ class Tracer:
 
     Attributes:
         use: How the first traced loss has used the model.
-        kept: The bytes of the tensors that the task has created for good outside ``model()``, by storage.
+        kept: The bytes of the tensors that the task creates and keeps outside ``model()``, by storage.
         read_lines: The user's lines that read a value, on which the shapes have turned out not to depend.
     """
 
@@ -84,10 +84,9 @@ class Tracer:
                     self.task.loss(self.model, batch)
 
         timelines = [self._record(evaluate, partial(batches.of_size, examples)) for batches in sets]
-        timeline = max(timelines, key=lambda each: each.memory(is_gathered=False).peak_bytes)
-        return TracedValidation(
-            examples=examples, whole=timeline.memory(is_gathered=False), gathered=timeline.memory(is_gathered=True)
-        )
+        memory = {each: each.memory(is_gathered=False) for each in timelines}
+        largest = max(timelines, key=lambda each: memory[each].peak_bytes)
+        return TracedValidation(examples=examples, whole=memory[largest], gathered=largest.memory(is_gathered=True))
 
     def optimizer_step(self, optimizer: torch.optim.Optimizer) -> OptimizerStep:
         params = [p for group in optimizer.param_groups for p in group["params"] if p.requires_grad]

@@ -12,6 +12,7 @@ from weft.config import Config
 from weft.cost import HIERARCHICAL, BytesFor, LinkSpeed, ring_all_reduce_bytes
 from weft.engine.aspects import tail_numel
 from weft.engine.facts import ParamFact
+from weft.engine.machines import host_by_rank
 from weft.engine.pattern import CommGroup
 from weft.patterns.model_parallel.planning.model_split import ModelSplit
 from weft.plan import LinkPlan
@@ -80,7 +81,7 @@ class AxisPlan(ABC):
     def interface_users(self) -> float:
         """Return how many workers' traffic leaves the busiest host. The ring of each group leaves a host once."""
         hosts = self.facts.machines.local_groups
-        host_of = {rank: host for host, ranks in enumerate(hosts) for rank in ranks}
+        host_of = host_by_rank(hosts)
         groups = self.split.layout.crossing(self.name, hosts)
         return max(Counter(host for ranks in groups for host in set(map(host_of.get, ranks))).values())
 

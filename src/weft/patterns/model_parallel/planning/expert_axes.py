@@ -54,7 +54,7 @@ class ExpertPlan(AxisPlan):
         return Traffic(all_to_all_bytes(transport, round(row_bytes), self.size, hosts) + header_bytes, collectives)
 
     def interface_users(self) -> float:
-        """In an all-to-all, each worker sends the rows for all other hosts over the network itself."""
+        """Count every worker of a host, weighted by the fraction of its all-to-all that goes to other hosts."""
         local = max(map(len, self.split.hosts_along(EXPERTS)))
         workers = max(map(len, self.facts.machines.local_groups))
         return workers * (self.size - local) / (self.size - 1)

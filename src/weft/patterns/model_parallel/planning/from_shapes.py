@@ -40,11 +40,10 @@ def with_shapes(
 
 def expert_facts(facts: Facts, workers: int, traced: MicroBatches | None) -> ExpertFacts:
     counts = {name: count for name, count in facts.model.experts.items() if fills_all_workers(count, workers)}
-    calls = [
-        ExpertCall.of(call, counts[call.module], scale=traced.num, repeats=1)
-        for call in (traced.each.experts if traced else [])
-        if traced and call.module in counts
-    ]
+    calls = []
+    if traced:
+        divided = [call for call in traced.each.experts if call.module in counts]
+        calls = [ExpertCall.of(call, counts[call.module], scale=traced.num, repeats=1) for call in divided]
     if not counts or (traced and not calls):
         text = f"experts={workers} finds no stacked experts to divide among that many workers. Remove the option."
         raise Incompatible(with_page(text, "experts"))
@@ -53,8 +52,9 @@ def expert_facts(facts: Facts, workers: int, traced: MicroBatches | None) -> Exp
 
 
 def sharding_facts(facts: Facts, shapes: Shapes, config: Config, layout: MeshLayout, autocast: str) -> ShardingFacts:
-    in_half = ShardingFacts(gathered_in_half=shapes.use.only_cast, gather_dtype=autocast) if autocast else None
-    sharding = in_half or ShardingFacts()
+    sharding = ShardingFacts()
+    if autocast:
+        sharding = ShardingFacts(gathered_in_half=shapes.use.only_cast, gather_dtype=autocast)
     if facts.model.param_bytes < config.grain_bytes:
         return replace(sharding, is_small=True)
 

@@ -17,7 +17,7 @@ from weft.codecs.spec import NONE
 from weft.config import Config, PipelineChoice
 from weft.cost import GIGABIT, UNMEASURED, LinkSpeed
 from weft.engine.facts import LOGITS_GRADIENTS, Facts
-from weft.engine.machines import Machines
+from weft.engine.machines import Machines, host_by_rank
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.layout import PIPELINE, MeshLayout
 from weft.patterns.model_parallel.planning.facts import ItemFact, PipelineFacts, TensorFacts
@@ -345,7 +345,7 @@ def links_between_gpus(machines: Machines, layout: MeshLayout) -> dict[str, Link
     """Return the speeds between the stages on several hosts, if only the link of all GPUs is known."""
     if machines.device != "cuda" or not (machines.between_hosts and machines.link):
         return {}
-    host_of = {rank: host for host, ranks in enumerate(machines.local_groups) for rank in ranks}
+    host_of = host_by_rank(machines.local_groups)
     hosts = [host_of.get(rank) for rank in layout.groups(PIPELINE)[0]]
     pairs = pairs_of(layout.pipeline)
     return {pair_name(a, b): machines.local_link if hosts[a] == hosts[b] else machines.link for a, b in pairs}
