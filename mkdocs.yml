@@ -4,6 +4,11 @@ site_description: Distributed training for PyTorch
 use_directory_urls: false # so that the pages also open as files
 exclude_docs: |
   /tools/
+# Messages of earlier releases name these pages, which only link to their topics. The search leaves them out too.
+not_in_nav: |
+  /out_of_memory.md
+  /peers.md
+  /torchrun.md
 hooks: [docs/tools/site_hooks.py]
 
 validation:
@@ -75,12 +80,10 @@ nav:
       - Planning for other GPUs: planning.md
       - Memory and compilation: memory.md
       - A chunked loss: chunked_loss.md
-      - Running out of memory: out_of_memory.md
   - Patterns:
       - allreduce: allreduce.md
       - localsgd: local_sgd.md
       - gossip: gossip.md
-      - gossip across machines: peers.md
       - sharded: sharded.md
       - tensor: tensor.md
       - pipeline: pipeline.md
@@ -109,8 +112,9 @@ nav:
   - Reference:
       - Options: options.md
       - API: api.md
-      - Limits of the checks: check_limits.md
       - Compatibility and upgrades: compatibility.md
       - Benchmarks: benchmarks.md
+  - Contributing:
       - Adding a pattern: add_a_pattern.md
       - Design notes: design.md
+      - Internal rules: internals.md

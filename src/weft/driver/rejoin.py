@@ -39,7 +39,7 @@ def rejoin(
 
     def warn(why: str) -> None:
         text = f"This machine continues without its earlier peers: {why}"
-        observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "peers")}))
+        observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "gossip")}))
 
     def say(line: str) -> None:
         if not client.has_trained:  # from then on, the observer gets the run's events

@@ -214,7 +214,7 @@ class Membership:
                 f"step {min(missing.values())}. If they were only cut off, their model may differ."
             )
             ctx.verifier.skipped(Check.ONE_MODEL, text)
-            ctx.emit("warning", text=with_page(text, "peers"), once=True, local=True)
+            ctx.emit("warning", text=with_page(text, "gossip"), once=True, local=True)
         elif Check.ONE_MODEL in ctx.facts.findings.unchecked:
             ctx.verifier.skipped(Check.ONE_MODEL, ctx.facts.findings.unchecked[Check.ONE_MODEL])
         elif ctx.config.max_workers:
@@ -292,7 +292,7 @@ class Membership:
                     "The others continue, and pass the final model on to it. One of each two peers must accept "
                     "connections from the other, so use a VPN behind routers, or the host's network in containers."
                 )
-                self.ctx.emit("warning", text=with_page(text, "peers"))
+                self.ctx.emit("warning", text=with_page(text, "gossip"))
         return True
 
     def _take_over_saving(self) -> None:

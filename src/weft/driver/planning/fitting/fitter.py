@@ -214,7 +214,7 @@ class Fitter:
         faster = ""
         if "offload" in reasons and lacks_only_temporaries(first.failure, plan):
             faster = f"It may fit without offloading. {lean_step_advice(plan.step, plan.lean_option)}"
-        return with_page(" ".join(filter(None, [failure, cause, f"{change}.", faster])), "out_of_memory")
+        return with_page(" ".join(filter(None, [failure, cause, f"{change}.", faster])), "memory")
 
     def explain(self) -> str:
         """Return lines about the latest shortfall: what takes the memory, what was tried, and what is left to try."""
