@@ -1,4 +1,4 @@
-"""The choice of local SGD's options for ``every=auto``. docs/local_sgd.md gives the reasons for its rules."""
+"""The choice of local SGD's options for ``every=auto``. docs/internals.md gives the reasons for its rules."""
 
 from __future__ import annotations
 
