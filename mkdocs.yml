@@ -57,17 +57,21 @@ nav:
   - Everyday work:
       - Listing and comparing runs: runs.md
       - Tokens per second and MFU: throughput.md
-      - Resuming and exporting: resume.md
       - Using a trained model: trained_model.md
       - Early stopping: best_and_early.md
       - Startup: startup.md
       - Experiment trackers: trackers.md
       - Hyperparameter search: tuning.md
       - Python and notebooks: python.md
+  - Recovery:
+      - Fault handling: faults.md
+      - Resuming and exporting: resume.md
+      - Restarted jobs: job_restarts.md
+      - Recovering scripts: script_recovery.md
+      - Bad steps: bad_steps.md
   - Existing scripts:
       - Unmodified scripts: scripts.md
       - Single-process scripts: attach.md
-      - Recovering scripts: script_recovery.md
   - Models and data:
       - Pretrained models: pretrained.md
       - Recipes: recipes.md
@@ -97,17 +101,14 @@ nav:
       - GPUs: gpus.md
       - Mixed precision: mixed_precision.md
       - Multiple hosts: cluster.md
-      - Restarted jobs: job_restarts.md
       - Compression: compression.md
       - Runs in a bucket: buckets.md
   - Across organizations:
       - Real sites: sites.md
       - Privacy: privacy.md
       - Flower: flower.md
-  - Reliability:
+  - Verification:
       - What a run verifies: verification.md
-      - Fault handling: faults.md
-      - Bad steps: bad_steps.md
       - Equivalence check: equivalence.md
   - Reference:
       - Options: options.md
