@@ -140,12 +140,48 @@ def test_no_advice_that_the_command_would_reject(root):
     assert raised.value.format_message() == "No such option: --every."
 
 
-def test_reference_follows_the_help(commands, output_of):
-    generator = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "tools" / "make_options.py"))
-    for name in ("run", "launch", "report"):
-        rows = [line.split("|")[1] for line in generator["command_lines"](commands[name], "weft") if "| `" in line]
-        shown = [flag for flag in flags_in(output_of(f"{name} -h")) if flag.startswith("--") and flag != "--help"]
-        assert re.findall(r"--[\w-]+", "".join(rows)) == shown
+@pytest.fixture(scope="module")
+def reference():
+    return runpy.run_path(str(Path(__file__).parents[2] / "docs" / "tools" / "make_options.py"))["page"]()
+
+
+def rows_in(text):
+    return [line[2:-2].replace("\\|", "|").split(" | ") for line in text.splitlines() if line.startswith("| `")]
+
+
+def documented_options(reference, name):
+    """Return the description of each option, as a reader of the command's section of the reference finds it."""
+    shared = rows_in(reference.partition("## Commands")[0])
+    section = reference.partition(f"### weft {name}\n")[2].partition("\n#")[0]
+    own, _, other_defaults = section.partition("these shared options:")
+    found = {flags: text for flags, text, users in shared if name in users.split(", ")}
+    listed = re.findall(r"`.+?`", "".join(re.findall(r"^- .*", other_defaults, re.MULTILINE)))
+    assert sorted(listed) == sorted(flags.split(", ")[0] for flags in found)
+    for names, default in rows_in(other_defaults):
+        for flags, text in found.items():
+            if flags.split(", ")[0] in names.split(", "):
+                suffix = "" if default == "No default" else f" [default: {default}]"
+                found[flags] = text.partition(" [default: ")[0] + suffix
+    return found | dict(rows_in(own))
+
+
+def test_reference_follows_the_help(commands, reference, output_of):
+    for name in commands:
+        documented = documented_options(reference, name)
+        printed = output_of(f"{name} -h")
+        shown = {flag for flag in flags_in(printed) if flag.startswith("--") and flag != "--help"}
+        assert set(re.findall(r"--[\w-]+", "".join(documented))) == shown, name
+        unwrapped = re.sub(r";[^;\]]*x[<>]=?[^\]]*]", "]", "".join(printed.split()))  # without ranges such as x>=1
+        for flags, text in documented.items():
+            # The description must be complete, so a default may not follow it.
+            assert re.search(re.escape("".join(text.split())) + r"(?!\[default)", unwrapped), (name, flags)
+
+
+def test_reference_describes_a_shared_option_once(reference):
+    text = re.sub(r"\| Shared options \|.*?\n\n", "", reference.partition("## Patterns")[0], flags=re.DOTALL)
+    rows = [(row[0], row[1].partition(" [default: ")[0]) for row in rows_in(text)]
+    assert len(rows) == len(set(rows))
+    assert [flags for flags, _ in rows].count("`--stop-early`") == 1
 
 
 @pytest.mark.multiprocess

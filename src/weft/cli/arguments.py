@@ -27,7 +27,7 @@ TaskArgument = Annotated[
     ),
 ]
 PATTERN_HELP = "The training pattern (see `weft patterns`), or your own as FILE.py:CLASS."
-AUTO_HELP = "auto chooses the fastest layout that gives the same model."
+AUTO_HELP = "auto chooses the layout that it predicts to be fastest, among those that give the same model."
 PatternOption = Annotated[str, typer.Option("--pattern", "-p", help=PATTERN_HELP)]
 RunPattern = Annotated[
     str | None,

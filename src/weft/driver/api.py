@@ -105,7 +105,7 @@ def run(
     Args:
         task: A ``weft.Task`` instance, the name of a built-in task, or "path/to/file.py:Class".
         pattern: A pattern instance or name. Without one, a model that is too large for "allreduce" gets "sharded".
-            "auto" chooses the fastest layout that gives the same model.
+            "auto" chooses the layout that it predicts to be fastest, among those that give the same model.
         cluster: Where the workers run. "auto" means torchrun if it started this program, and local processes otherwise.
         task_options: Options for a task that is given by name.
         pattern_options: Options for a pattern that is given by name.
