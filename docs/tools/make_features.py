@@ -15,10 +15,12 @@ from typing import Any
 from packaging.version import Version
 
 from weft.config import Config, TaskRef
+from weft.driver.planning.from_shapes import why_needs_values
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.probes.global_batch import why_no_global_batch
 from weft.errors import ConfigError
 from weft.job import validation
+from weft.job.layouts import layouts_for
 from weft.patterns import registry
 from weft.scripts.request import NEED_ATTACH, SUPPORTED_OPTIONS
 
@@ -28,14 +30,18 @@ WORKERS = 4
 LAYOUTS: dict[str, dict[str, Any]] = {"mesh": {"data": 2, "tensor": 2}, "sharded": {"replicas": 2}}
 HEAD = """# Features by pattern
 
-This page is generated from the code by `python docs/tools/make_features.py`. A pattern can have further conditions, which the
-linked pages state. `weft explain` checks your own task and options without training.
+This page is generated from the code by `python docs/tools/make_features.py`. A pattern can have further conditions,
+which the linked pages state. `weft explain` checks your own task and options without training.
 """
 NOTES = """
 - Weft rejects an unsupported feature, except that grouping by length and `SyncBatchNorm` fall back with a warning.
 - Compression, robust aggregation and staleness give up the result of one process. `ps` has no `--check-equivalence`.
 - `sharded` and `mesh` compress only between replicas. A `mesh` also has the limits of each of its axes.
 - `pipeline` has `microbatches` in place of `accumulate`.
+- A pipeline, also within a `mesh`, adapts its [stages](pipeline.md#unequal-workers) to unequal workers.
+- Only `--pattern auto` [switches](auto.md#switching-during-training) between its candidates during training.
+- `tensor` [splits a mixture of experts](experts.md#under-tensor) by expert, and needs no option for that.
+- Every pattern reports [tokens per second and MFU](throughput.md), within the limits on that page.
 - With `weft.gather`, `pipeline` runs each batch as a single micro-batch, so its stages do not compute concurrently.
 """
 
@@ -77,6 +83,10 @@ def matches_one_process(pattern: Pattern) -> bool:
     return not pattern.why_not_equivalent(no_facts, steps=100)
 
 
+def is_candidate(pattern: Pattern) -> bool:
+    return any(layout.pattern == pattern.name for layout in layouts_for(hosts=[2, 2]))
+
+
 def oldest_torch(pattern: Pattern) -> str:
     project = tomllib.loads((PAGE.parents[1] / "pyproject.toml").read_text())["project"]
     versions: list[str] = re.findall(r"\btorch>=([\d.]+)", " ".join(project["dependencies"]))
@@ -86,6 +96,8 @@ def oldest_torch(pattern: Pattern) -> str:
 
 FEATURES: dict[str, Check] = {
     "[Same result as one process](equivalence.md)": matches_one_process,
+    "[Candidate of `--pattern auto`](auto.md#the-candidates)": is_candidate,
+    "[`weft explain --hardware`](planning.md)": lambda p: not why_needs_values(config_of(p)),
     "[Unmodified scripts](scripts.md)": lambda p: p.name in SUPPORTED_OPTIONS and p.name not in NEED_ATTACH,
     "[`weft.attach`](attach.md)": lambda p: p.name in SUPPORTED_OPTIONS,
     "[Oldest torch](getting_started.md#supported-versions)": oldest_torch,
@@ -94,14 +106,14 @@ FEATURES: dict[str, Check] = {
     "[`autocast=fp16`](mixed_precision.md)": accepts_for_step(autocast="fp16"),
     "[`recompute`](memory.md#activation-checkpointing-and-compilation)": accepts_for_step(recompute=True),
     "[`recompute=0.5`](memory.md#recomputing-some-blocks)": accepts_for_step(recompute=0.5),
-    "[`offload`](sharded.md#offloading-to-host-memory)": accepts({"offload": True}),
-    "[`experts`](experts.md)": accepts({"experts": 2}),
+    "[Offloading: `offload`](sharded.md#offloading-to-host-memory)": accepts({"offload": True}),
+    "[Expert parallelism: `experts`](experts.md)": accepts({"experts": 2}),
     "[`compile`](memory.md#activation-checkpointing-and-compilation)": accepts_for_step(compile=True),
-    "[`accumulate`](memory.md)": accepts_for_step(accumulate=2),
+    "[`accumulate`](memory.md#remedies)": accepts_for_step(accumulate=2),
     "[`compress`](compression.md)": accepts({"compress": "int8"}),
     "[Robust aggregation](gossip.md#byzantine-peers)": lambda p: p.capabilities.supports_robust_aggregation,
     "[Complex parameters](recipes.md#complex-parameters)": lambda p: p.capabilities.supports_complex,
-    "[`--balance auto`](allreduce.md)": accepts(balance="auto"),
+    "[`--balance auto`](allreduce.md#workers-of-different-speeds)": accepts(balance="auto"),
     "[Snapshots in memory](faults.md)": lambda p: p.recovery.takes_snapshots,
     "[`--skip-bad-steps`](bad_steps.md)": accepts(skip_bad_steps=1, restarts=None),
     "[`weft join` from other machines](faults.md)": lambda p: p.capabilities.is_elastic,
