@@ -555,6 +555,7 @@ class FinishedPayload(TypedDict):
     metrics: MetricValues
     seconds: float
     collapse: NotRequired[str]  # how the training loss has lost its progress, or ""
+    rise: NotRequired[str]  # how it has risen, whether or not that is a collapse, or ""
 
 
 # -- Reading and writing

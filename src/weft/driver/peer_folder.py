@@ -217,7 +217,7 @@ class PeerFolder(contextlib.ExitStack):
             return
         result = result_of(self._prepared(), log.totals, self.folder, time.time() - self._joined_at, self.swarm.step)
         self.folder.write(RESULT, result.as_json() | {"world": job.config.workers})
-        log.emit("finished", seconds=result.seconds, metrics=result.metrics, collapse=log.totals.trend.collapse)
+        log.emit_finished(result.seconds, result.metrics)
 
 
 def default_path(config: Config) -> Path:

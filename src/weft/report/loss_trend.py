@@ -19,7 +19,10 @@ LOST_PROGRESS = 0.5  # the fraction of its decrease that the loss must have lost
 MIN_RISE = 0.5  # relative to the best loss; it applies if the progress was within the noise
 FIRST_MARGIN = 2.0  # the first few losses underestimate the noise, so later ones must exceed them by far
 MIN_GAIN = 0.5  # of a validation metric between two evaluations, relative to its value; more evaluations need less
+MIN_DROP = 0.15  # of a validation metric below its best value, relative to that
+EXPLODED = 10.0  # a penalty that rises by design starts near zero, so only its size tells it from an explosion
 MAX_LOSS = 1e300  # larger losses are clamped, so that sums stay finite
+REMEDY = "Lower the learning rate or the momentum, or clip the gradients."
 
 
 class Window(NamedTuple):
@@ -33,11 +36,12 @@ class Window(NamedTuple):
 class LossTrend(msgspec.Struct):
     """A constant-size summary of the training loss, which is stored in "totals" events.
 
-    Training has collapsed if the latest ``WINDOW`` losses all exceed every loss of the best earlier window, and their
-    mean has lost most of the progress. The first condition rules out noise and spikes, whatever their distribution.
+    The loss has risen if the latest ``WINDOW`` losses all exceed every loss of the best earlier window, and their mean
+    has lost most of the progress. The first condition rules out noise and spikes, whatever their distribution.
 
-    Some losses rise by design, as in reinforcement learning. So there is no collapse while the task's main validation
-    metric improves.
+    Some losses rise by design, as in reinforcement learning. A rise is therefore a collapse only if the loss had fallen
+    before, if it has exploded, or if the task's main validation metric has dropped. It is never one while that metric
+    improves.
 
     Attributes:
         scores: The values of ``metric`` by step, with the sign that makes higher ones better. The first one is the
@@ -107,6 +111,12 @@ class LossTrend(msgspec.Struct):
             noise = max(noise, MIN_GAIN * abs(scores[0]) / (len(scores) - 1))
         return scores[-1] - scores[0] > noise
 
+    @property
+    def has_metric_dropped(self) -> bool:
+        """Whether the latest validation metric is far worse than its best value."""
+        scores = [score for _, score in self.scores]
+        return self.has_metric_trend and max(scores) - scores[-1] > MIN_DROP * abs(max(scores))
+
     def rewind(self, step: int) -> None:
         discard_after(self.recent, step)
         discard_after(self.scores, step)
@@ -116,8 +126,15 @@ class LossTrend(msgspec.Struct):
             self.best = self.first
 
     @property
-    def collapse(self) -> str:
-        """A description of the collapse, or "" if training is not collapsed now."""
+    def has_fallen(self) -> bool:
+        """Whether the loss has once been lower than at first, by more than its noise."""
+        if self.first is None or self.best is None:
+            return False
+        return self.first.mean - self.best.mean > self.best.ceiling - self.best.mean
+
+    @property
+    def rise(self) -> str:
+        """A sentence about the rise of the loss, or "" if it is not clearly above its best values now."""
         best = self.best
         if self.first is None or best is None or len(self.recent) < WINDOW:
             return ""
@@ -128,12 +145,24 @@ class LossTrend(msgspec.Struct):
         progress = self.first.mean - best.mean
         has_learned = progress > 2 * (best.ceiling - best.mean)
         min_rise = LOST_PROGRESS * progress if has_learned else MIN_RISE * abs(best.mean)
-        if mean - best.mean < min_rise or self.is_metric_improving:
+        if mean - best.mean < min_rise:
             return ""
-        text = (
+        return (
             f"The training loss rose from {format_metric(best.mean)} at step {best.step:,} to {format_metric(mean)} "
-            f"at step {self.recent[-1][0]:,}. Lower the learning rate or the momentum, or clip the gradients."
+            f"at step {self.recent[-1][0]:,}."
         )
-        if not (self.has_validation_loss or self.has_metric_trend):
-            text += " If this loss rises by design, set --eval-every, so that the validation metric decides."
-        return text
+
+    @property
+    def collapse(self) -> str:
+        """A description of the collapse, or "" if training is not collapsed now."""
+        rise = self.rise
+        if not rise or self.is_metric_improving:
+            return ""
+        has_exploded = fmean(value for _, value in self.recent) > EXPLODED
+        if self.has_fallen or has_exploded:
+            can_decide = self.has_validation_loss or self.has_metric_trend
+            hint = "" if can_decide else " If this loss rises by design, set --eval-every, so that the metric decides."
+            return f"{rise} {REMEDY}{hint}"
+        if self.has_metric_dropped:
+            return f"{rise.removesuffix('.')}, and the validation {self.metric} got worse. {REMEDY}"
+        return ""

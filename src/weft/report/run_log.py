@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
 
@@ -85,6 +85,10 @@ class RunLog:
     def emit(self, kind: str, **values: Any) -> None:
         """Log an event from the launcher itself."""
         self.on_event(Event(kind=kind, role="driver", step=self.totals.step, values=values))
+
+    def emit_finished(self, seconds: float, metrics: Mapping[str, float]) -> None:
+        trend = self.totals.trend
+        self.emit("finished", seconds=seconds, metrics=metrics, collapse=trend.collapse, rise=trend.rise)
 
     def on_event(self, event: Event) -> None:
         if event.kind == "warning":

@@ -125,7 +125,7 @@ def supervise(
             replace_lost_best(folder, log)
             result = result_of(run.prepared, totals, folder, time.monotonic() - started, first_step, session.host_names)
             folder.write(RESULT, result.as_json())
-            log.emit("finished", seconds=result.seconds, metrics=result.metrics, collapse=totals.trend.collapse)
+            log.emit_finished(result.seconds, result.metrics)
             saver.flush()  # the copy gets the result too
             return result
 
