@@ -227,9 +227,10 @@ def test_output_before_the_plan_is_merged():
     display = RunDisplay(Console(file=screen))
     display.printout._repeated._clock = Clock()
     for member in range(100):
-        display.on_output(member, "notice\n")
+        display.on_output(member, f"notice\nshard {min(member, 16)}\n")
     display.leave(None)
-    assert screen.getvalue().splitlines()[15:] == ["15| notice", "84 workers (16-99)| notice"]
+    lines = screen.getvalue().splitlines()
+    assert lines == ["0| notice", *(f"{k}| shard {k}" for k in range(16)), "84 workers (16-99)| shard 16"]
 
 
 @pytest.mark.full

@@ -1,14 +1,19 @@
 """The warning about collapsed training."""
 
+import re
+
 import msgspec
 import numpy as np
 import pytest
 from tests.support.command_line import weft_command
+from tests.support.reports.live_view import make_plan, result, text_of
 
 from weft.events import Event, read_events
 from weft.report import run_log
 from weft.report.exporters import SilentObserver
 from weft.report.loss_trend import LossTrend
+from weft.report.summary import Summary
+from weft.report.terminal import closing_summary
 from weft.report.totals import RunTotals
 from weft.storage.run_folder import RunFolder
 
@@ -31,7 +36,9 @@ def verdicts(losses, trend=None, first=1):
         pytest.param(LEARNING + [2.3, np.nan] * 20, id="with skipped steps"),
         pytest.param(LEARNING + [1e308] * 20, id="almost infinite"),
         pytest.param([2.3] * 5 + [80.0] * 20, id="from the start"),
+        pytest.param([0.0] * 5 + list(np.geomspace(1e-3, 1e3, 100)), id="a penalty that explodes"),
         pytest.param([*np.linspace(2.0, 1.8, 100), *[7.0] * 20], id="fine-tuning"),
+        pytest.param([*np.random.default_rng(0).normal(np.linspace(2.0, 1.6, 100), 0.15), *[7.0] * 20], id="noisy"),
         pytest.param([*np.linspace(-1, -9, 100), *[-1.0] * 20], id="negative"),
         pytest.param([*np.linspace(0.69, 0.54, 100), *[0.69] * 20], id="hard binary task"),
         pytest.param([*np.geomspace(10.8, 3.0, 100), *[7.5] * 20], id="back to word frequencies"),
@@ -48,6 +55,9 @@ def test_a_collapse_is_detected(losses):
         pytest.param(LEARNING + [0.9] * 50, id="warm restart"),
         pytest.param([2.0] * 50 + [2.2] * 50, id="drift"),
         pytest.param([0.0] * 50, id="zero"),
+        pytest.param(np.linspace(0, 0.1, 200), id="a penalty that rises"),
+        pytest.param(np.linspace(0.5, 5, 200), id="a large penalty"),
+        pytest.param(np.random.default_rng(0).normal(np.linspace(0, 0.5, 500), 0.02), id="a noisy penalty"),
         pytest.param(np.random.default_rng(0).lognormal(0, 3, 5000), id="heavy tail"),
         pytest.param(np.random.default_rng(0).normal(0, 1, 5000), id="noise around zero"),
     ],
@@ -112,8 +122,11 @@ def logged_run(folder, losses, goals, scores):
         pytest.param(PENALTY, REWARD, [0.2, 0.9, 0.3, 0.3], 150, id="policy collapses"),
         pytest.param(PENALTY, REWARD, [0.2, 0.9] + [0.3] * 48, 25, id="long after its peak"),
         pytest.param(PENALTY, REWARD, [0.2, 0.9, np.nan, np.nan], 150, id="not finite"),
-        pytest.param(PENALTY, REWARD, [0.9], 25, id="one evaluation"),
-        pytest.param(PENALTY, {"reward": ""}, [0.2, 0.9], 25, id="no direction"),
+        pytest.param(PENALTY, REWARD, [0.9], None, id="one evaluation"),
+        pytest.param(PENALTY, REWARD, [1.0, 1.0, 0.93, 0.93], None, id="perfect from the first evaluation"),
+        pytest.param(PENALTY, {"loss": "min"}, [0.5, 0.9], 200, id="validation loss rises"),
+        pytest.param(COLLAPSING, ACCURACY, [0.9], 120, id="fell and came back"),
+        pytest.param(PENALTY, {"reward": ""}, [0.2, 0.9], None, id="no direction"),
         pytest.param(COLLAPSING, ACCURACY, [0.2, 0.9, 0.8, 0.8], 150, id="still better than at first"),
         pytest.param([2.3] * 5 + [80.0] * 195, ACCURACY, [0.09, 0.11], 200, id="chance"),
     ],
@@ -123,6 +136,20 @@ def test_the_validation_metric_decides(losses, goals, scores, warned_at, tmp_pat
     assert warnings == ([warned_at] if warned_at else [])
     stored = msgspec.json.decode(msgspec.json.encode(totals.trend), type=LossTrend)
     assert bool(stored.collapse) == bool(warned_at)
+
+
+@pytest.mark.parametrize(
+    ("losses", "outcome", "label"), [(PENALTY, "done ·", "trend"), (COLLAPSING, "done, but training", "collapse")]
+)
+def test_the_summary_states_a_rise(losses, outcome, label, tmp_path):
+    totals, _ = logged_run(tmp_path, losses, REWARD, [1.0])
+    summary = Summary()
+    with run_log.RunLog(RunFolder(tmp_path), SilentObserver(), totals) as log:
+        log.listeners.append(summary.add)
+        log.emit_finished(1.0, {"reward": 1.0})
+    text = text_of(closing_summary(result(), summary, make_plan()))
+    assert outcome in text
+    assert re.search(rf"^{label} +The training loss rose from", text, re.MULTILINE)
 
 
 def test_a_resume_remembers_the_evaluations_up_to_its_step(tmp_path):

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from rich.console import Console, RenderableType
+from rich.console import Console
 from tests.support.few_examples import few_examples
-from tests.support.reports.live_view import Clock, make_plan
+from tests.support.reports.live_view import Clock, make_plan, result, text_of
 
 from weft.errors import ConfigError, Interrupted, MemberFailed, UnknownName
 from weft.events import Event, EventLog, read_events
@@ -65,31 +65,10 @@ KINDS: list[tuple[str, dict[str, Any]]] = [
 ]
 
 
-def text_of(renderable: RenderableType, width: int = 80, **options: Any) -> str:
-    file = io.StringIO()
-    Console(file=file, width=width, **options).print(renderable)
-    return file.getvalue()
-
-
 def ticks(member: int, step: int, **values: Any) -> Event:
     standard = {"first": step, "last": step, "loss": [2.0], "examples": 16, "bytes_sent": 0}
     times = {"compute_s": 0.7, "exchange_s": 0.1, "wait_s": 0.2, "data_s": 0.0}
     return Event(kind="ticks", member=member, step=step, time=float(step), values=standard | times | values)
-
-
-def result(**changes: Any) -> dict[str, Any]:
-    return {
-        "loss": 2.44,
-        "train_loss": 2.39,
-        "accuracy": 0.9712,
-        "steps": 300,
-        "seconds": 41.2,
-        "examples_per_s": 523.4,
-        "bytes_sent": 25_000_000,
-        "world": 2,
-        "run_dir": "runs/a",
-        "notes": {"unigram entropy": 3.31},
-    } | changes
 
 
 # plan
@@ -458,7 +437,7 @@ def test_a_python_warning_is_shown_once_for_all_processes(message: str) -> None:
     for line in f"{warning}  own output\n{warning.replace('a view', 'a copy')}".splitlines(keepends=True):
         for member in range(2):
             display.on_output(member, line)
-    counts = {"a view": 1, "a copy": 1, "hook(output)": 2, "own output": 2, "of a tensor": 2 * message.count("\n")}
+    counts = {"a view": 1, "a copy": 1, "hook(output)": 2, "own output": 1, "of a tensor": 2 * message.count("\n")}
     assert {text: screen.getvalue().count(text) for text in counts} == counts
 
 

@@ -1,10 +1,10 @@
-"""Merges the lines that many workers print at about the same time, and recognizes repeated Python warnings."""
+"""Drops output that another process has printed, and merges the lines that many workers print at once."""
 
 from __future__ import annotations
 
 import math
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -19,6 +19,10 @@ NUMBER = re.compile(r" *(?:0x[0-9a-f]+|-?\d[\d.]*(?:e[-+]?\d+)?)")
 WARNING_START = re.compile(r".+?\.py:\d+: (\w*Warning: .*)")
 MAX_WARNING_LINES = 20
 KEPT_WARNINGS = 1000
+KEPT_LINES = 100_000
+MAX_PARAGRAPH = 200  # lines
+COLOR = re.compile(r"\x1b\[[\d;]*m")
+BAR_TIMING = re.compile(r" \[[\d:]+<[\d:?]+, +[^,\]]*(?:/s|s/\w+)")  # the part of tqdm's line that differs by chance
 
 
 class RepeatedWarnings:
@@ -30,6 +34,10 @@ class RepeatedWarnings:
     def __init__(self) -> None:
         self._seen: dict[str, list[str]] = {}  # the further lines of each message, by its first line
         self._open: dict[int, tuple[list[str], bool]] = {}  # each process's current warning, and whether it repeats
+
+    def continues(self, member: int, line: str) -> bool:
+        """Return True if ``line``, which ``is_repeat`` has just seen, is a further line of a warning's message."""
+        return member in self._open and not WARNING_START.match(line)
 
     def is_repeat(self, member: int, line: str) -> bool:
         """Return True if ``line`` belongs to a repeated warning. Pass every line of a process, in order."""
@@ -52,6 +60,74 @@ class RepeatedWarnings:
             return False
         self._open[member] = (further, repeats)
         return repeats
+
+
+class Paragraph(NamedTuple):
+    key: int  # a hash of its lines so far
+    length: int
+    hidden: list[str]  # its last lines, which another process has shown
+
+
+NO_PARAGRAPH = Paragraph(key=0, length=0, hidden=[])
+
+
+class RepeatedOutput:
+    """A filter for the lines that another process of the run has already printed.
+
+    A line that a worker prints n times is shown n times, however many others do the same. An indented or empty line
+    continues a paragraph. If it differs there, the whole paragraph is shown, so that a traceback has no gaps.
+    """
+
+    def __init__(self) -> None:
+        self._warnings = RepeatedWarnings()
+        self._shown = Counter[int]()
+        self._continued: set[int] = set()
+        self._printed = defaultdict[int, Counter[int]](Counter)  # by each process
+        self._paragraphs: dict[int, Paragraph] = {}
+
+    def restart(self, member: int) -> None:
+        """Count the further output of ``member`` as that of a new process."""
+        self._printed.pop(member, None)
+        self._paragraphs.pop(member, None)
+
+    def is_repeated_warning(self, member: int, line: str) -> bool:
+        return self._warnings.is_repeat(member, line)
+
+    def merged_to_show(self, line: MergedLine) -> list[MergedLine]:
+        return [line._replace(text=text) for text in self.to_show(line.members[0], line.text)]
+
+    def to_show(self, member: int, line: str, is_trial: bool = False) -> list[str]:
+        """Return the lines to show for the next ``line`` of a process.
+
+        Args:
+            is_trial: Whether the process's own repetitions are dropped too, as those of the preflight's many calls.
+        """
+        if len(self._shown) >= KEPT_LINES:
+            self._shown.clear()
+            self._continued.clear()
+            self._printed.clear()
+
+        # Identify the line together with the earlier ones of its paragraph.
+        text = BAR_TIMING.sub("", COLOR.sub("", line))
+        earlier = self._paragraphs.get(member, NO_PARAGRAPH)
+        is_start = not text[:1].isspace() and any(map(str.isalnum, text))
+        if (is_start and not self._warnings.continues(member, line)) or earlier.length >= MAX_PARAGRAPH:
+            earlier = NO_PARAGRAPH
+        key = hash((earlier.key, text))
+
+        count = 1
+        if not is_trial:
+            self._printed[member][key] += 1
+            count = self._printed[member][key]
+        if count <= self._shown[key]:
+            self._paragraphs[member] = Paragraph(key, earlier.length + 1, [*earlier.hidden, line])
+            return []
+
+        differs = earlier.key in self._continued  # otherwise, this process is only ahead of the others
+        self._shown[key] = count
+        self._continued.add(earlier.key)
+        self._paragraphs[member] = Paragraph(key, earlier.length + 1, hidden=[])
+        return [*earlier.hidden, line] if differs else [line]
 
 
 class MergedLine(NamedTuple):

@@ -52,7 +52,7 @@ class RunDisplay:
         console = self.console
         console.print(render_plan(plan, self.brief))
         self.view = NotebookView(plan, console) if self.notebook else LiveView(plan, console, console.is_terminal)
-        self.view.python_warnings = self.printout.python_warnings
+        self.view.repeats = self.printout.repeats
 
     def on_event(self, event: Event) -> None:
         if event.kind == "tracker":

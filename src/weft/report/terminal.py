@@ -58,7 +58,7 @@ from weft.report.formatting import (
 )
 from weft.report.intervals import MANY_WORKERS
 from weft.report.lines import LineBuffer
-from weft.report.repeated_lines import MergedLine, RepeatedLines, RepeatedWarnings
+from weft.report.repeated_lines import MergedLine, RepeatedLines, RepeatedOutput
 from weft.report.run_state import SHARES
 from weft.report.summary import MAX_WARNINGS, RESULT_KEYS, Summary, throughput_of, verified_key
 from weft.report.totals import TRAIN_LOSS_STEPS
@@ -213,7 +213,7 @@ class LiveView:
         self._start = self._shown = clock()
         self._saved = Text()
         self._lines = LineBuffer()
-        self.python_warnings = RepeatedWarnings()
+        self.repeats = RepeatedOutput()
         self._printed_progress: object = None
         self._printed_bars: dict[int, str] = {}
         self._output = RepeatedLines(clock)
@@ -243,6 +243,8 @@ class LiveView:
         if event.kind == "warning" and self._is_one_of_many(event.member) and event.role == "worker":
             self._hold_warning(event.member, event.values["text"])
             return
+        if event.kind == "started":
+            self.repeats.restart(event.member)
         if event.kind == "failed":  # the output may explain it
             self._print_merged(everything=True)
         message = self._message_for(event)
@@ -266,12 +268,13 @@ class LiveView:
             self._print_output(member, line)
 
     def _print_output(self, member: int, line: str) -> None:
-        if self._printed_bars.pop(member, None) == line or self.python_warnings.is_repeat(member, line):
+        if self._printed_bars.pop(member, None) == line or self.repeats.is_repeated_warning(member, line):
             return
         if self._is_one_of_many(member):
             self._output.add(member, line)
-        else:
-            self._print(output_line(member, line))
+            return
+        for text in self.repeats.to_show(member, line):
+            self._print(output_line(member, text))
 
     def _is_one_of_many(self, member: int) -> bool:
         return member >= 0 and max(len(self.plan.members), len(self.summary.started)) > MANY_WORKERS
@@ -287,7 +290,8 @@ class LiveView:
     def _print_merged(self, everything: bool = False) -> None:
         if everything or self._output.is_due:
             for line in self._output.take():
-                self._print(merged_output_line(line))
+                for shown in self.repeats.merged_to_show(line):
+                    self._print(merged_output_line(shown))
         if everything or self._warnings.is_due:
             for line in self._warnings.take():
                 origin = f" from {line.senders}" if len(line.members) > 1 else ""
@@ -505,7 +509,7 @@ class Printout:
         self._lines = LineBuffer()
         self._other_lines = LineBuffer()
         self._repeated = RepeatedLines(time.monotonic)
-        self.python_warnings = RepeatedWarnings()
+        self.repeats = RepeatedOutput()
 
     def clear_bar(self) -> None:
         if self._console.is_terminal and self._lines.unfinished:
@@ -513,21 +517,23 @@ class Printout:
 
     def flush(self) -> None:
         for line in self._repeated.take():
-            print_unwrapped(merged_output_line(line), self._console)
+            for shown in self.repeats.merged_to_show(line):
+                print_unwrapped(merged_output_line(shown), self._console)
 
     def on_output(self, member: int, text: str) -> None:
         if self._repeated.is_due:
             self.flush()
         if member >= MANY_WORKERS:
             for line in self._other_lines.add(member, text):
-                if not self.python_warnings.is_repeat(member, line):
+                if not self.repeats.is_repeated_warning(member, line):
                     self._repeated.add(member, line)
             return
         self.clear_bar()
         lines = self._lines.add(member, text)
         for line in lines:
-            if not self.python_warnings.is_repeat(member, line):
-                print_unwrapped(output_line(member, line), self._console)
+            if not self.repeats.is_repeated_warning(member, line):
+                for shown in self.repeats.to_show(member, line, is_trial=True):
+                    print_unwrapped(output_line(member, shown), self._console)
         if self._console.is_terminal:
             for line in self._lines.unfinished.values():
                 bar = unfinished_line(member, line[: self._console.width - 1])
@@ -576,6 +582,8 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan, bri
     collapse = finished.get("collapse") if finished else ""
     if collapse:
         rows.append(("collapse", Text(collapse, "bold yellow")))
+    elif finished and (rise := finished.get("rise")):
+        rows.append(("trend", f"{rise} Some losses do so by design, so judge the model by its validation."))
     if privacy := summary.latest(PrivacyPayload):
         rows.append(("privacy", Text.assemble((_spent(privacy), "bold"), " · validation metrics are not private")))
     if participation := summary.latest(ParticipationPayload):

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import io
 from typing import Any
+
+from rich.console import Console, RenderableType
 
 from weft.plan import LinkPlan, MemberPlan, Plan
 
@@ -54,3 +57,24 @@ class Clock:
 
     def __call__(self) -> float:
         return self.now
+
+
+def text_of(renderable: RenderableType, width: int = 80, **options: Any) -> str:
+    file = io.StringIO()
+    Console(file=file, width=width, **options).print(renderable)
+    return file.getvalue()
+
+
+def result(**changes: Any) -> dict[str, Any]:
+    return {
+        "loss": 2.44,
+        "train_loss": 2.39,
+        "accuracy": 0.9712,
+        "steps": 300,
+        "seconds": 41.2,
+        "examples_per_s": 523.4,
+        "bytes_sent": 25_000_000,
+        "world": 2,
+        "run_dir": "runs/a",
+        "notes": {"unigram entropy": 3.31},
+    } | changes
