@@ -295,6 +295,7 @@ class DeferredInit(TorchDispatchMode):
         self._eager_line = ""  # the user's line that added the first large parameter with values
         self._reads = Counter[int]()  # by key
         self._kept_bytes = 0
+        self._loaded_elements = 0  # in the small tensors of files, which are read at once
         self._owners = WeakValueDictionary[int, nn.Module]()  # the modules with parameters
         self._thread = threading.get_ident()
         self._skipped: set[int] = set()
@@ -451,6 +452,7 @@ class DeferredInit(TorchDispatchMode):
         with torch._C.DisableTorchFunction(), _disable_current_modes():
             described = stored.empty("meta")
             if max(described.nbytes, described.numel() * 4) < LARGE_BYTES:  # a conversion to float32 may follow
+                self._loaded_elements += described.numel()
                 return stored.read()
             makes = ((0, self._spec_of(described)),)
         self._append(RecordedOp(FileTensor.read, (stored,), {}, reads=frozenset(), writes=frozenset(), makes=makes))
@@ -576,13 +578,16 @@ class DeferredInit(TorchDispatchMode):
     def check_source(self, model: nn.Module) -> None:
         """Raise CannotDefer if many of the large parameters of ``model`` were not deferred, or share storage."""
         self.check_unshared(model)
-        eager_bytes = sum(p.nbytes for p in model.parameters() if not p.is_meta and p.nbytes >= LARGE_BYTES)
-        if eager_bytes > MAX_EAGER_FRACTION * sum(p.nbytes for p in model.parameters()):
-            raise CannotDefer(
-                "its weights come from a source that cannot be deferred, such as torch.load or a model that already "
-                "exists. Load them from safetensors files inside model()",
-                self._eager_line,
-            )
+        eager = [p for p in model.parameters() if not p.is_meta and p.nbytes >= LARGE_BYTES]
+        if sum(p.nbytes for p in eager) <= MAX_EAGER_FRACTION * sum(p.nbytes for p in model.parameters()):
+            return
+        if sum(p.numel() for p in eager) <= self._loaded_elements:  # as transformers stacks tiny experts
+            raise CannotDefer("its weights are assembled from tensors that are too small to defer")
+        raise CannotDefer(
+            "its weights come from a source that cannot be deferred, such as torch.load or a model that already "
+            "exists. Load them from safetensors files inside model()",
+            self._eager_line,
+        )
 
     def check_complete(self) -> None:
         """Raise CannotDefer if a recorded meta tensor still exists. Some operations would compute garbage from it."""

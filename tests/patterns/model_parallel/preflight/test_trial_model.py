@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import msgspec
 import numpy as np
 import pytest
+import safetensors.torch
 import torch
 from torch import nn
 from torch.utils.checkpoint import checkpoint
@@ -265,6 +266,25 @@ def test_a_task_that_needs_every_block_gets_the_full_model(facts_of, monkeypatch
     monkeypatch.setattr(trial_model, "memory_left", lambda: 1)
     with pytest.raises(NotImplementedError, match="does not fit in memory"):
         facts_of(Reversed(), "tensor")
+
+
+def test_weights_from_many_small_tensors_get_no_advice_to_use_safetensors(facts_of, tmp_path):
+    path = tmp_path / "rows.safetensors"
+    weights = {name: tensor for name, tensor in stack().state_dict().items() if tensor.dim() == 2}
+    rows = {f"{name}/{k}": part.clone() for name, tensor in weights.items() for k, part in enumerate(tensor.chunk(16))}
+    safetensors.torch.save_file(rows, path)
+
+    class Stacked(Deep):
+        def model(self):
+            model = stack()
+            parts = safetensors.torch.load_file(path)
+            state = {name: torch.cat([parts[key] for key in rows if key.startswith(f"{name}/")]) for name in weights}
+            model.load_state_dict(state, assign=True, strict=False)
+            return model
+
+    why = facts_of(Stacked()).sharding.why_not_deferred
+    assert "too small to defer" in why
+    assert "safetensors" not in why
 
 
 def fill_in_threads(model):
