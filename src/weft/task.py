@@ -208,6 +208,10 @@ class Task(ABC):
     #: Set this if the datasets or transforms keep their own random generators, as MONAI's do, and your code reseeds
     #: them from a global generator for each example. They then no longer rule out loaders (see docs/loaders.md).
     reseeds_generators: ClassVar[bool] = False
+    #: Set this if ``loss`` compares the examples of a batch on purpose, as a Cox loss, in-batch negatives or a router's
+    #: load-balancing loss do. Weft then gives no warning about it, and never chooses micro-batches or unequal local
+    #: batches. Workers still divide each batch, so the result depends on their number (see docs/recipes.md).
+    loss_compares_examples: bool = False
     #: The ``torch.device`` on which this process computes. Weft sets it before it calls ``data``, so it is the CPU in
     #: ``__init__`` and outside a run. If the task has its own attribute or option of this name, Weft leaves that alone.
     device: Any = _Device()

@@ -722,6 +722,10 @@ class LocalNegatives(Plain):
         return F.cross_entropy(outputs[:, 0] @ outputs[:, -1].T, targets)
 
 
+class DeclaredNegatives(LocalNegatives):
+    loss_compares_examples = True
+
+
 class HardExamples(Plain):
     """Trains on the nine hardest examples of a batch, so a check of eight sees an ordinary mean."""
 
@@ -1049,6 +1053,12 @@ MODELS = [
         LocalNegatives,
         only=CHOSEN_DIVISION | {"pattern": ("tensor",)},
         never=("to_allreduce", "to_sharded", "to_pipeline", "out_of_memory"),
+    ),
+    Model(  # No warning may appear, and the plain loop shows that Weft has not divided a batch.
+        "declared_negatives",
+        DeclaredNegatives,
+        only=CHOSEN_DIVISION | {"pattern": ("tensor", "pipeline")},
+        never=("to_allreduce", "to_sharded", "out_of_memory"),
     ),
     Model(
         "hard_examples",

@@ -30,6 +30,7 @@ FULL = [
     "complex,workers3,accumulate3,adam,clip,kill",
     "complex,diloco,adam,resize",
     "local_negatives,tensor,per_example,resize",
+    "declared_negatives,pipeline,kill",
     "tied,auto,workers3,adam,clip,kill",
     "frozen,auto_slow_link,resize",
     "summed_loss,augmented",

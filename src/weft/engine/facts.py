@@ -253,6 +253,7 @@ class TaskFacts(msgspec.Struct, frozen=True, kw_only=True):
     evaluates_with_state: bool = False  # evaluation changes attributes of the task or the model
     evaluates_with_gradients: bool = False  # it computes gradients during evaluation
     config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations
+    compares_examples: bool = False  # it declares that its loss does, and does not gather them
 
     @property
     def saves_state(self) -> bool:
@@ -341,7 +342,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     """What the preflight's checks found."""
 
     warnings: Sequence[str] = []  # likely mistakes in the task
-    about_data: Sequence[str] = []  # notes about the datasets, for the plan
+    about_data: Sequence[str] = []  # notes about the datasets and their batches, for the plan
     unsaved: str = ""  # a note on training state that this pattern's checkpoints omit
     unchecked: Mapping[str, str] = {}  # the checks that could not decide, with the reason
     is_divisible: bool = False  # the check of a divided batch has passed, as far as it could be made

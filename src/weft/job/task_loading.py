@@ -119,6 +119,11 @@ def check_task(task: Any) -> None:
         )
     if not isinstance(task, Task):
         raise _not_a_task(type(task))
+    if not isinstance(task.loss_compares_examples, bool):
+        raise TaskError(
+            f"{type(task).__name__}.loss_compares_examples is a {type(task.loss_compares_examples).__name__}, but "
+            "must be True or False. Write loss_compares_examples = True in the class."
+        )
     check_arguments(task)
 
 

@@ -151,7 +151,7 @@ class ViewsFromCollate(Regression):
         (LateSum, "progress.step = 5"),
         (SumInLastEpoch, SUM),
         (Mispaired, "Gather each view"),
-        (TwoMeans, "If the loss adds several terms"),
+        (TwoMeans, "if it adds several means"),
     ],
 )
 @pytest.mark.parametrize("seed", range(3))

@@ -153,3 +153,12 @@ def test_the_warning_names_the_cause(options, expected, dtype, accumulate):
     warning = facts_of(task, weft.AllReduce(accumulate=accumulate), batch=8).about_loss
     assert expected in warning
     assert bool(warning) == bool(expected)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("masked", [False, True])
+def test_a_declared_router_loss_hides_no_wrong_weight(masked):
+    task = LanguageModel("mixtral", "float32", aux=True, masked=masked)
+    task.loss_compares_examples = True
+    warnings = facts_of(task, weft.AllReduce(), batch=8).warnings
+    assert ["is a mean, but not over examples" in text for text in warnings] == [True] * masked

@@ -16,6 +16,7 @@ class Cause(Enum):
 
     COUPLING = auto()  # the loss depends on which examples are together in a batch
     ROUTERS = auto()  # so do the gradients of the routers in a mixture of experts
+    PARTS = auto()  # it depends on them by mistake: through their padding, or because it is undefined for a part
     GATHERING = auto()  # the loss misreads the rows that ``weft.gather`` returns
     OTHER = auto()
 
@@ -92,4 +93,4 @@ def finding_of(outcome: Outcome | None) -> str:
 
 def shows_coupling(outcome: Outcome | None) -> bool:
     """Return True if a check found that the result depends on which examples are together in a batch."""
-    return isinstance(outcome, Failed) and outcome.cause in (Cause.COUPLING, Cause.ROUTERS)
+    return isinstance(outcome, Failed) and outcome.cause in (Cause.COUPLING, Cause.ROUTERS, Cause.PARTS)

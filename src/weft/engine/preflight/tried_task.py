@@ -67,6 +67,11 @@ class TriedTask(RequestedRun):
     written_buffers: set[str]
 
     @property
+    def declares_comparison(self) -> bool:
+        """Whether the task declares that its loss compares examples, and does not gather those of all workers."""
+        return self.task.loss_compares_examples and not self.loss_gathers
+
+    @property
     def parameter_write(self) -> str:
         """A description of a write to a parameter by the loss or the evaluation, or ""."""
         return self.step.side_effects.writes_parameter or self.evaluation.writes

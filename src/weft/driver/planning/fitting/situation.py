@@ -150,6 +150,8 @@ def why_coupled(facts: Facts, parts: str = "each micro-batch") -> str:
     """Return why computing the loss on ``parts`` would change the result, or "" if nothing shows that."""
     if facts.global_batch.gathers:
         return "weft.gather needs the whole batch at once."
+    if facts.task.compares_examples:
+        return "The task declares that its loss compares examples."
     if facts.model.has_batch_norm or facts.findings.least_examples > 1:
         return f"BatchNorm would normalize {parts} separately."
     return facts.findings.about_loss or facts.findings.about_microbatches

@@ -128,6 +128,7 @@ class LayoutSearch:
         if workload.chooses_microbatches(config.workers):  # the run would choose from its own measurements
             count = workload.planned_microbatches(self.shapes.facts.model.param_bytes, config)
             count = min(max(count, config.workers), situation.local_batch_of(config))
+            count = 1 if self.shapes.facts.task.compares_examples else count
             config = situation.with_values(config, {"microbatches": count})
 
         plain = self._divided(config)

@@ -2,59 +2,51 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import suppress
 
 import numpy as np
+import torch
 
-from weft.config import Config
-from weft.engine.aspects import Workload
 from weft.engine.feed.batches import has_rows
 from weft.engine.model.batch_placement import tensors_in
-from weft.engine.pattern import Pattern
+from weft.engine.preflight.division.consequences import averaged_parts, dependence
 from weft.engine.preflight.division.examples import Division
 from weft.engine.preflight.division.passes import Comparison, Passes
 from weft.engine.preflight.outcome import Cause, Failed
-from weft.engine.preflight.probes.global_batch import microbatch_flag, why_no_global_batch
-from weft.engine.preflight.request import RequestedRun
 from weft.engine.preflight.tried_task import TriedTask
-from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import summarize_names
 
 TOLERANCE = 0.01  # of a part's share in a mean
-#: A finding with this clause has two sentences, so that ``coupling_warning`` can add a third.
-COUPLED = "so the result depends on the number of workers and micro-batches"
-UNDIVIDED_PIPELINE = (
-    "The pipeline does not divide batches into micro-batches, so its stages wait for each other. Confirm this with "
-    "-o microbatches=1, or choose a higher number, which is faster but changes the loss."
-)
+FIT_TOLERANCE = 0.1  # the part of an error that other weights may leave unexplained, if the loss has a coupled term
+SUM_GROWTH = 1.8  # a sum at least doubles with its examples, while a mean gains at most a constant such as log(2)
+DECLARE = "set loss_compares_examples = True on the task"
 
 
 def of_loss(passes: Passes, division: Division, found: Comparison, rounding: float) -> Failed:
     """Find out why the losses in ``found`` differ by more than ``rounding``."""
-    name = passes.trial.name
-    if passes.trial.loss_gathers or is_sum(found, rounding):
-        return from_values(passes.trial, found, rounding)
+    trial = passes.trial
+    if trial.loss_gathers or is_sum(found, rounding):
+        return from_values(trial, found, rounding)
     with suppress(Exception):  # the difference stands, even if a test of its cause breaks
         if depends_on_padding(passes, division, found, rounding):
             return Failed(
-                f"{name}.loss depends on the padding, {COUPLED}. Mask the padding in the model and in the loss.",
-                Cause.COUPLING,
+                f"{trial.name}.loss depends on the padding{dependence(trial)}. Mask the padding in the model and in "
+                "the loss.",
+                Cause.PARTS,
             )
     with suppress(Exception):
         if failure := wrong_weights(passes, division, found, rounding):
             return failure
-    return coupling(name, found)
+    may_add_means = True
+    with suppress(Exception):
+        may_add_means = abs(passes.run(2 * division.whole).loss - found.whole.loss) <= rounding
+    return coupling(trial, found, may_add_means)
 
 
 def from_values(trial: TriedTask, found: Comparison, noise: float) -> Failed:
     """Explain a difference without further passes."""
     if is_sum(found, noise):
-        return Failed(
-            f"{trial.name}.loss is a sum over the examples, not their mean. Workers and micro-batches are averaged, so "
-            "the gradient is smaller than in a single process by a factor of their number. Return a mean "
-            "(reduction='mean'), and adjust the learning rate."
-        )
+        return summed(trial)
     if trial.loss_gathers:
         return Failed(
             f"{trial.name}.loss calls weft.gather, but is {found.mean_loss:.6g} on two workers and "
@@ -63,7 +55,52 @@ def from_values(trial: TriedTask, found: Comparison, noise: float) -> Failed:
             "mean over all rows.",
             Cause.GATHERING,
         )
-    return coupling(trial.name, found)
+    return coupling(trial, found, may_add_means=True)
+
+
+def behind_comparison(passes: Passes, division: Division, found: Comparison) -> Failed | None:
+    """Look for a sum or a wrong weight in a loss that compares examples on purpose, where no exact test applies."""
+    with suppress(Exception):
+        if grows_like_a_sum(passes, division, found):
+            return summed(passes.trial)
+    if ratio := fitted_ratio(found):
+        return other_weights(passes.trial, division, found, ratio)
+    return None
+
+
+def grows_like_a_sum(passes: Passes, division: Division, found: Comparison) -> bool:
+    """Return True if the loss grows at least in proportion when the batch is repeated two and four times."""
+    once = found.whole.loss
+    twice = passes.run(2 * division.whole).loss
+    if not once or twice / once < SUM_GROWTH:
+        return False
+    four_times = passes.run(4 * division.whole).loss
+    return (four_times - twice) / (twice - once) >= SUM_GROWTH
+
+
+def fitted_ratio(found: Comparison) -> float:
+    """Return the ratio of the weights with which the parts' gradients almost give that of the batch.
+
+    Return 0 if no weights explain nearly all of the difference that those of ``num_examples`` leave.
+    """
+    if not found.whole.gradient:
+        return 0.0
+    first, second, whole, mean = (
+        torch.cat([gradient[name].expand_as(tensor).flatten() for name, tensor in found.whole.gradient.items()])
+        for gradient in (*(each.gradient for each in found), found.mean_gradient)
+    )
+    direction = first - second
+    share = float((whole - second) @ direction / (direction @ direction))
+    unexplained = (whole - second - share * direction).norm()
+    is_explained = unexplained < FIT_TOLERANCE * (whole - mean).norm()
+    if not (is_explained and 0 < share < 1):
+        return 0.0
+    ratio = share / (1 - share)
+    return ratio if abs(ratio / declared_ratio(found) - 1) > FIT_TOLERANCE else 0.0
+
+
+def declared_ratio(found: Comparison) -> float:
+    return found.first.weight / found.second.weight
 
 
 def is_sum(found: Comparison, noise: float) -> bool:
@@ -88,18 +125,17 @@ def depends_on_padding(passes: Passes, division: Division, found: Comparison, ro
 
 def wrong_weights(passes: Passes, division: Division, found: Comparison, rounding: float) -> Failed | None:
     """Return a failure if the loss is a weighted mean, but not with the weights of ``num_examples``."""
-    name = passes.trial.name
+    trial = passes.trial
     first, second = division
     a, b, both = (each.loss for each in found)
     ratio = weight_ratio(a, b, both)
-    declared = found.first.weight / found.second.weight
-    if abs(ratio / declared - 1) <= TOLERANCE:
+    if abs(ratio / declared_ratio(found) - 1) <= TOLERANCE:
         return None
     if abs(ratio * len(second) / len(first) - 1) <= TOLERANCE:
         return Failed(
-            f"{name}.loss is the mean over examples, but its num_examples returns {found.first.weight:g} for "
-            f"{len(first)} examples and {found.second.weight:g} for {len(second)}. Workers and micro-batches are "
-            "weighted by this count, so small batches get the wrong weight. Remove num_examples."
+            f"{trial.name}.loss is the mean over examples, but its num_examples returns {found.first.weight:g} for "
+            f"{len(first)} examples and {found.second.weight:g} for {len(second)}. Weft weights "
+            f"{averaged_parts(trial)} by this count, so small batches get the wrong weight. Remove num_examples."
         )
 
     # In a weighted mean, the ratios of the parts to a third one determine their ratio to each other.
@@ -110,12 +146,7 @@ def wrong_weights(passes: Passes, division: Division, found: Comparison, roundin
     predicted = (of_first * a + of_second * b) / (of_first + of_second)
     if not (min(of_first, of_second) > 0 and abs(predicted - both) <= min(rounding, abs(found.error) / 10)):
         return None
-    return Failed(
-        f"{name}.loss is a mean, but not over examples. A batch of {len(first)} counts {ratio:.3g} times as much in "
-        f"it as another batch of {len(second)}, but Weft weights them by num_examples, which gives a ratio of "
-        f"{declared:.3g}. Define num_examples(self, batch) to return the count that the loss averages over "
-        "(non-padding tokens, nodes, or the sum of weights)."
-    )
+    return other_weights(trial, division, found, ratio)
 
 
 def weight_ratio(one: float, other: float, mean: float) -> float:
@@ -123,70 +154,81 @@ def weight_ratio(one: float, other: float, mean: float) -> float:
     return (mean - other) / (one - mean)
 
 
-def coupling(name: str, found: Comparison) -> Failed:
+def summed(trial: TriedTask) -> Failed:
+    if trial.pattern.workload.forms_own_batches:
+        effect = "Weft treats it as a mean, so a client with larger batches counts too much"
+    else:
+        effect = (
+            f"Weft averages the {averaged_parts(trial)}, so the gradient is smaller than in a single process by a "
+            "factor of their number"
+        )
     return Failed(
-        f"{name}.loss depends on which examples are together in a batch ({found.whole.loss:.6g} for a small batch, "
-        f"but {found.mean_loss:.6g} on average for its two parts), {COUPLED}. If the loss adds several terms, sum "
-        "them over the batch and divide each by the number of examples.",
-        Cause.COUPLING,
+        f"{trial.name}.loss is a sum over the examples, not their mean. {effect}. Return a mean (reduction='mean'), "
+        "and adjust the learning rate."
     )
 
 
-def undefined(name: str, size: int) -> Failed:
+def other_weights(trial: TriedTask, division: Division, found: Comparison, ratio: float) -> Failed:
     return Failed(
-        f"{name}.loss is finite for a small batch, but not for {size} of its examples, {COUPLED}. Define "
-        "num_examples(self, batch) to return the count that the loss averages over, so that Weft skips a part that "
-        "has no targets.",
-        Cause.COUPLING,
+        f"{trial.name}.loss is a mean, but not over examples. A batch of {len(division.first)} counts {ratio:.3g} "
+        f"times as much in it as another batch of {len(division.second)}, but Weft weights them by num_examples, "
+        f"which gives a ratio of {declared_ratio(found):.3g}. Define num_examples(self, batch) to return the count "
+        "that the loss averages over (non-padding tokens, nodes, or the sum of weights)."
     )
 
 
-def class_weights(name: str) -> Failed:
+def class_weights(trial: TriedTask) -> Failed:
     return Failed(
-        f"{name}.loss has a class-weighted mean, which divides by the sum of the weights in a batch, but Weft weights "
-        "workers and micro-batches by their number of examples. If that is the loss's only term, define "
+        f"{trial.name}.loss has a class-weighted mean, which divides by the sum of the weights in a batch, but Weft "
+        f"weights {averaged_parts(trial)} by their number of examples. If that is the loss's only term, define "
         "num_examples(self, batch) to return that sum (float(weight[targets].sum())). Otherwise, divide each term by "
         "the number of examples (reduction='sum', then / len(targets)), or accept the difference, which DDP has too."
     )
 
 
-def of_gradient(name: str, routers: list[str]) -> Failed:
-    """Describe a difference between gradients, which is concentrated in ``routers`` if there are any."""
-    if routers:
-        return Failed(
-            f"The gradients of the router weights {summarize_names(routers)} depend on which examples are together in "
-            f"a batch, {COUPLED}. Use larger micro-batches to reduce the difference, or remove the auxiliary "
-            f"load-balancing loss from {name}.loss.",
-            Cause.ROUTERS,
-        )
+# A finding about a coupled loss has two sentences, so that the remedy for the run can be the third.
+
+
+def coupling(trial: TriedTask, found: Comparison, may_add_means: bool) -> Failed:
+    """Describe a difference between losses. A sum of means over different counts stays equal if a batch is repeated."""
+    advice = f"If it compares examples on purpose, {DECLARE}"
+    if may_add_means:
+        advice += ", and if it adds several means, sum each term instead and divide each by the number of examples"
     return Failed(
-        f"The gradient of {name}.loss on a full batch is not the mean of its parts' gradients, {COUPLED}. Look for a "
-        "detached value that is computed from the whole batch, or define num_examples(self, batch) if the loss is a "
-        "mean over tokens or pixels.",
+        f"{trial.name}.loss depends on which examples are together in a batch ({found.whole.loss:.6g} for a small "
+        f"batch, but {found.mean_loss:.6g} on average for its two parts){dependence(trial)}. {advice}.",
         Cause.COUPLING,
     )
 
 
-def coupling_warning(about_loss: str, run: RequestedRun) -> str:
-    """Add the remedy for this run to ``about_loss``. Return "" if the user's options keep each batch together."""
-    workload = run.pattern.workload
-    config = run.config
-    flags = workload.whole_batch_flags(config.workers)
-    if flags:
-        remedy = f"To match a single process, use {' and '.join(flags)}"
-        can_gather = not (why_no_global_batch(run.pattern, config) or microbatch_flag(run.pattern, config))
-        if run.num_local_batches > 1 and can_gather:
-            remedy += ", or collect the examples of all workers with weft.gather"
-        return f"{about_loss} {remedy}."
-    if workload.chooses_microbatches(config.workers):
-        return f"{run.name}.loss depends on which examples are together in a batch. {UNDIVIDED_PIPELINE}"
-    return about_loss if workload.forms_own_batches else ""
+def in_large_batch(trial: TriedTask, losses: str) -> Failed:
+    return Failed(
+        f"{losses}{dependence(trial)}. Look for a term that selects or compares examples within a batch, and if it "
+        f"is intended, {DECLARE}.",
+        Cause.COUPLING,
+    )
 
 
-def slowdown_warnings(workload: Workload[Pattern], config: Config) -> Iterator[str]:
-    """Yield a warning for each speedup that a coupled loss rules out, unless ``coupling_warning`` names it."""
-    if workload.chooses_microbatches(config.workers) and workload.whole_batch_flags(config.workers):
-        yield with_page(UNDIVIDED_PIPELINE, "pipeline")
-    if config.balance == "auto":
-        text = "--balance auto keeps the local batches equal, because a smaller one would change the loss."
-        yield with_page(text, "allreduce")
+def undefined(trial: TriedTask, size: int) -> Failed:
+    return Failed(
+        f"{trial.name}.loss is finite for a small batch, but not for {size} of its examples{dependence(trial)}. Define "
+        "num_examples(self, batch) to return the count that the loss averages over, so that Weft skips a part that "
+        "has no targets.",
+        Cause.PARTS,
+    )
+
+
+def of_gradient(trial: TriedTask, routers: list[str]) -> Failed:
+    """Describe a difference between gradients, which is concentrated in ``routers`` if there are any."""
+    if routers:
+        return Failed(
+            f"The gradients of the router weights {summarize_names(routers)} depend on which examples are together in "
+            f"a batch{dependence(trial)}. If {trial.name}.loss has a load-balancing term on purpose, {DECLARE}.",
+            Cause.ROUTERS,
+        )
+    return Failed(
+        f"The gradient of {trial.name}.loss on a full batch is not the mean of its parts' gradients"
+        f"{dependence(trial)}. If the loss is a mean over tokens or pixels, define num_examples(self, batch), and if "
+        f"it uses a statistic of the whole batch on purpose, {DECLARE}.",
+        Cause.COUPLING,
+    )

@@ -217,7 +217,7 @@ class DivisionCheck:
         found = passes.compare(division, backward)
         if passes.operations.has_class_weights and type(trial.task).num_examples is Task.num_examples:
             if not trial.loss_gathers:
-                return causes.class_weights(trial.name)
+                return causes.class_weights(trial)
         if not math.isfinite(found.error) or not found.shares:
             return self._judge_undefined(division, found)
 
@@ -227,7 +227,10 @@ class DivisionCheck:
         of_gradient = self._judge_gradient(division, found)
         if isinstance(of_gradient, Failed) and of_gradient.cause is Cause.ROUTERS:
             return of_gradient
-        return worst_outcome([self._judge_loss(division, found), of_gradient])
+        outcome = worst_outcome([self._judge_loss(division, found), of_gradient])
+        if trial.declares_comparison and isinstance(outcome, Failed) and outcome.cause is Cause.COUPLING:
+            return causes.behind_comparison(passes, division, found) or outcome
+        return outcome
 
     def _judge_undefined(self, division: Division, found: Comparison) -> Outcome:
         """Judge a loss that is not finite, like the variance of one example or the mean of an empty selection."""
@@ -235,7 +238,7 @@ class DivisionCheck:
         for examples, part in zip(division, found, strict=False):
             is_undefined = part.weight and not math.isfinite(part.loss)
             if is_undefined and len(examples) >= smallest and math.isfinite(found.whole.loss):
-                return causes.undefined(self.trial.name, len(examples))
+                return causes.undefined(self.trial, len(examples))
         return Inconclusive("the loss of a small batch is not finite")
 
     def _is_random(self, division: Division, found: Comparison) -> bool:
@@ -314,7 +317,7 @@ class DivisionCheck:
             return PASSED
         if difference_of_rerun() > (ROUNDING if self.passes.sampling else rounding):
             return Inconclusive("the gradient is random")
-        return causes.of_gradient(self.trial.name, routers)
+        return causes.of_gradient(self.trial, routers)
 
 
 def is_pair_safe(trial: TriedTask) -> bool:

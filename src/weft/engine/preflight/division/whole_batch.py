@@ -12,14 +12,12 @@ import numpy as np
 
 from weft.engine.checks.divided_loss import RANDOM, LossComparison, describe_partial, halving_sizes
 from weft.engine.checks.fetched_examples import Examples
-from weft.engine.preflight.division.causes import COUPLED
+from weft.engine.preflight.division import causes
 from weft.engine.preflight.division.passes import KNOWN_LAYERS, Passes
 from weft.engine.preflight.outcome import (
     PASSED,
     RANDOM_COLLATE,
     RANDOM_LOSS,
-    Cause,
-    Failed,
     Inconclusive,
     Outcome,
     Partial,
@@ -104,8 +102,4 @@ class WholeBatchCheck:
             return RANDOM_LOSS if error == RANDOM else Inconclusive(error)
         if error <= 1:
             return PASSED
-        return Failed(
-            f"{comparison.losses.describe(task, size, num_parts)}, {COUPLED}. Look for a term that selects or compares "
-            "examples within a batch.",
-            Cause.COUPLING,
-        )
+        return causes.in_large_batch(self.trial, comparison.losses.describe(task, size, num_parts))

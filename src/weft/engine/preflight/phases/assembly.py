@@ -89,6 +89,7 @@ def assemble_facts(
             evaluates_with_state=evaluation.has_state,
             evaluates_with_gradients=evaluation.with_gradients,
             config_changes=training.config_changes,
+            compares_examples=trial.declares_comparison,
         ),
         optimizer=optimizer_facts(trial, optimizer, state_bytes, measured.momentum, workspace.worker_device),
         profile=StepProfile(
@@ -159,7 +160,7 @@ def findings_of(
     fallback = fallback_warning(trial.config, DeviceChoice(workspace.worker_device, workspace.why_device))
     return Findings(
         warnings=[*filter(None, [fallback]), *training.warnings, *division.warnings],
-        about_data=[*trial.batches.data.notes, *validation_notes(trial.config, division)],
+        about_data=[*trial.batches.data.notes, *division.notes, *validation_notes(trial.config, division)],
         unsaved=" ".join(filter(None, dict.fromkeys(unsaved))),
         unchecked=dict(probes.unchecked or {}),
         is_divisible=probes.is_divisible,

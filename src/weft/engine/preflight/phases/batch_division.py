@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -9,8 +10,8 @@ import torch
 
 from weft.engine.checks.trial_pass import passes_for
 from weft.engine.inspection.fingerprints import fingerprint
-from weft.engine.preflight.division.causes import coupling_warning, slowdown_warnings
-from weft.engine.preflight.outcome import agrees, attempt, finding_of, shows_coupling
+from weft.engine.preflight.division import consequences
+from weft.engine.preflight.outcome import Cause, Failed, Outcome, agrees, attempt, finding_of, shows_coupling
 from weft.engine.preflight.phases.checks import WORKER_CHECKS, CheckRunner, DividedBatch
 from weft.engine.preflight.probes.batch_norm import min_batch_size
 from weft.engine.preflight.tried_task import TriedTask
@@ -26,10 +27,11 @@ class DivisionFindings(NamedTuple):
 
     probes: ProbeResults
     about_loss: str  # the finding about the loss, with the remedy for this run
-    warns_of_loss: bool  # the warnings include it, and it may be shown
+    warns_of_loss: bool  # the warnings include it, it may be shown, and the run divides its batches
     min_batch: int
     warnings: list[str]
     needs_fixed_validation: bool | None = None
+    notes: Sequence[str] = ()  # for the plan
 
 
 NOT_PROBED = DivisionFindings(ProbeResults(key=""), about_loss="", warns_of_loss=False, min_batch=1, warnings=[])
@@ -47,34 +49,86 @@ def check_batch_division(
     is_fixed = needs_fixed_validation(trial, runner, probes)
     torch.set_num_threads(trial.threads.timed)
 
-    about_loss = probes.about_loss
-    slowdowns: list[str] = []
+    warning = loss_warning(trial, probes) if runner.is_thorough else ""
+    warnings = [check_warning(warning)] if warning else []
+    notes: list[str] = []
     if probes.couples_examples and not trial.is_grouped:
-        about_loss = coupling_warning(about_loss, trial)
-        slowdowns += slowdown_warnings(trial.pattern.workload, trial.config)
-    warnings = [check_warning(about_loss), *slowdowns] if about_loss and runner.is_thorough else []
+        notes += coupling_notes(trial, has_warning=bool(warning))
+        warnings += slowdown_warnings(trial) if runner.is_thorough else []
     warnings += probes.warnings
     min_batch = min_batch or probes.least_examples
     if min_batch > 1:
         warnings += batch_norm_warnings(trial, min_batch)
-    warns_of_loss = bool(about_loss) and runner.is_thorough and not trial.is_private  # it would quote the data
-    return DivisionFindings(probes, about_loss, warns_of_loss, min_batch, warnings, is_fixed)
+
+    is_divided = bool(consequences.dividers(trial, bool(probes.couples_examples)))
+    about_loss = probes.about_loss
+    if trial.declares_comparison:
+        about_loss = about_loss or consequences.describe_declared(trial)
+    is_consulted = trial.pattern.workload.forms_own_batches or consequences.has_idle_stages(trial)
+    if probes.couples_examples and not (is_divided or is_consulted):
+        about_loss = ""  # it affects neither this run nor Weft's choices for it
+    warns_of_loss = bool(warning) and is_divided and not trial.is_private  # it would quote the data
+    return DivisionFindings(probes, about_loss, warns_of_loss, min_batch, warnings, is_fixed, notes)
+
+
+def loss_warning(trial: TriedTask, probes: ProbeResults) -> str:
+    """Return the finding about the loss if it affects this run, and otherwise ""."""
+    is_coupled = bool(probes.couples_examples)
+    weights_clients = trial.pattern.workload.forms_own_batches and not is_coupled
+    return probes.about_loss if weights_clients or consequences.dividers(trial, is_coupled) else ""
+
+
+def coupling_notes(trial: TriedTask, has_warning: bool) -> list[str]:
+    """Return what the plan says about a coupled loss, unless a warning says it."""
+    if trial.declares_comparison:
+        idle = [consequences.UNDIVIDED_PIPELINE] if consequences.has_idle_stages(trial) else []
+        return [consequences.describe_declared(trial), *idle]
+    if trial.pattern.workload.forms_own_batches and not has_warning:
+        return [f"{trial.name}.loss depends on which examples are together in a client's batch."]
+    return []
+
+
+def slowdown_warnings(trial: TriedTask) -> list[str]:
+    """Return a warning for each speedup that a coupled loss rules out."""
+    warnings = []
+    if consequences.has_idle_stages(trial) and not trial.declares_comparison:
+        text = (
+            f"{trial.name}.loss depends on which examples are together in a batch. {consequences.UNDIVIDED_PIPELINE} "
+            "Confirm this with -o microbatches=1, or choose a higher number, which is faster but changes the loss."
+        )
+        warnings.append(with_page(text, "pipeline"))
+    if trial.config.balance == "auto":
+        text = "--balance auto keeps the local batches equal, because a smaller one would change the loss."
+        warnings.append(with_page(text, "allreduce"))
+    return warnings
 
 
 def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
     runner.run(trial, [DividedBatch()])
     outcome = runner.outcomes.get(Check.DIVIDED_BATCH)
+    if trial.declares_comparison and not is_mistake(outcome):
+        runner.outcomes.pop(Check.DIVIDED_BATCH, None)
+        outcome = None
+    about_loss = finding_of(outcome)
+    if isinstance(outcome, Failed) and shows_coupling(outcome) and not trial.is_grouped:
+        remedy = consequences.whole_batch_remedy(trial, may_gather=outcome.cause is Cause.COUPLING)
+        about_loss = f"{about_loss} {remedy}".rstrip()
     warnings = runner.run(trial, WORKER_CHECKS)
     return ProbeResults(
         key=key,
-        about_loss=finding_of(outcome),
-        couples_examples=shows_coupling(outcome),
+        about_loss=about_loss,
+        couples_examples=shows_coupling(outcome) or trial.declares_comparison,
         is_divisible=agrees(outcome),
         division=runner.division,
         unchecked=runner.unchecked(),
         warnings=warnings,
         least_examples=min_batch_size(trial.task, trial.model, trial.load) if runner.may_normalize else 1,
     )
+
+
+def is_mistake(outcome: Outcome | None) -> bool:
+    """Return True if a check has found something that comparing examples does not explain."""
+    return isinstance(outcome, Failed) and outcome.cause not in (Cause.COUPLING, Cause.ROUTERS)
 
 
 def needs_fixed_validation(trial: TriedTask, runner: CheckRunner, probes: ProbeResults) -> bool:
@@ -86,6 +140,8 @@ def needs_fixed_validation(trial: TriedTask, runner: CheckRunner, probes: ProbeR
         return trial.config.fixes_validation_batches
     if trial.global_batch.gathers or not trial.batches.validation:
         return False
+    if trial.declares_comparison:
+        return True
     check = DividedBatch()
     if check.applies(trial, runner):
         return bool(probes.couples_examples)
@@ -104,7 +160,7 @@ def results_key(trial: TriedTask, runner: CheckRunner, samples: list[Sample]) ->
     ]
     data = [trial.batches.data.num_train, trial.batches.data.num_test, samples]
     layout = [trial.config.pattern, trial.num_local_batches, runner.is_split, runner.chooses_sizes, runner.limit]
-    layout.append(runner.whole_size)
+    layout += [runner.whole_size, consequences.dividers(trial, is_coupled=False), consequences.dependence(trial)]
     if read_fields(trial.task):
         task.append(trial.timeline.total_steps)
     return fingerprint(

@@ -128,7 +128,7 @@ class CheckRunner:
 
 def whole_batch_size(trial: TriedTask, is_chosen_by_weft: bool) -> int:
     """Return how many examples to compare with their parts. The user's own division gets this only if it is cheap."""
-    if trial.is_private or trial.global_batch.is_used:
+    if trial.is_private or trial.global_batch.is_used or trial.declares_comparison:
         return 0
     if trial.pattern.step_options.micro_tokens and not is_division_fitted(trial.config):
         return 0  # the user's limit applies to the checks too

@@ -113,6 +113,7 @@ def trace_task(request: PreflightRequest, device: torch.device, gpu: Gpu | None,
     other_bytes += sum(nbytes for key, nbytes in later.items() if key not in counted)
     facts = shapes.facts.with_model(buffers=[*facts.model.buffers, BufferFact("", "uint8", other_bytes, False)])
     facts = replace(facts, global_batch=GlobalBatchFacts(gathers=bool(gathered)))
+    facts = facts.with_task(compares_examples=task.loss_compares_examples and not gathered)
     notes = [*shapes.notes, *describe_reads(tracer), *(describe_precision(tracer.timer) if gpu else [])]
     return replace(shapes, facts=facts, notes=notes)
 

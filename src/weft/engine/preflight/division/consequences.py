@@ -1,0 +1,71 @@
+"""Says what a finding about the loss means for one run: what divides its batches, and how to avoid that."""
+
+from __future__ import annotations
+
+from weft.engine.preflight.probes.global_batch import microbatch_flag, why_no_global_batch
+from weft.engine.preflight.request import RequestedRun
+from weft.engine.preflight.tried_task import TriedTask
+
+UNDIVIDED_PIPELINE = "The pipeline does not divide batches into micro-batches, so its stages wait for each other."
+
+
+def dividers(trial: TriedTask, is_coupled: bool) -> list[str]:
+    """Return the parts into which the run divides a batch. A pipeline chooses no micro-batches for a coupled loss."""
+    workload = trial.pattern.workload
+    workers = trial.config.workers
+    parts = []
+    if trial.num_local_batches > 1:
+        parts.append("workers" if trial.num_local_batches == workers else "local batches")
+    if workload.chooses_microbatches(workers):
+        has_microbatches = not is_coupled
+    else:
+        has_microbatches = workload.planned_microbatches(0, trial.config) > 1
+    if has_microbatches or trial.is_grouped:
+        parts.append("micro-batches")
+    return parts
+
+
+def averaged_parts(trial: TriedTask) -> str:
+    """Name the parts whose losses the run weights and averages. A run without any may get micro-batches."""
+    clients = ["clients"] if trial.pattern.workload.forms_own_batches else []
+    return " and ".join([*clients, *dividers(trial, is_coupled=False)]) or "micro-batches"
+
+
+def dependence(trial: TriedTask) -> str:
+    """Return the clause that ends the first sentence about a coupled loss, or "" if the run divides no batch."""
+    parts = dividers(trial, is_coupled=True)
+    return f", so the result depends on the number of {' and '.join(parts)}" if parts else ""
+
+
+def whole_batch_remedy(trial: TriedTask, may_gather: bool) -> str:
+    """Return the sentence that says how to keep each batch together, or "" if no option of the run divides it."""
+    pattern = trial.pattern
+    config = trial.config
+    flags = pattern.workload.whole_batch_flags(config.workers)
+    if not flags:
+        return ""
+    aim = "keep each client's batch together" if pattern.workload.forms_own_batches else "match a single process"
+    remedy = f"To {aim}, use {' and '.join(flags)}"
+    can_gather = not (why_no_global_batch(pattern, config) or microbatch_flag(pattern, config))
+    if may_gather and can_gather and trial.num_local_batches > 1:
+        remedy += ", or collect the examples of all workers with weft.gather"
+    return f"{remedy}."
+
+
+def describe_declared(trial: TriedTask) -> str:
+    """Say which examples a loss compares whose task has declared that, and what the result therefore depends on."""
+    parts = dividers(trial, is_coupled=True)
+    if "micro-batches" in parts:
+        compared = "each micro-batch"
+    elif parts:
+        compared = f"each local batch of {trial.local_batch:,}"
+    elif trial.pattern.workload.forms_own_batches:
+        compared = "one client's batch"
+    else:
+        compared = f"the whole batch of {trial.config.batch:,}"
+    return f"{trial.name}.loss compares the examples of {compared}{dependence(trial)}."
+
+
+def has_idle_stages(run: RequestedRun) -> bool:
+    """Return True if a coupled loss keeps the run's pipeline from choosing micro-batches."""
+    return run.pattern.workload.chooses_microbatches(run.config.workers)
