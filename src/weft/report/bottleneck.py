@@ -20,7 +20,7 @@ MIN_OVERHEAD = 0.2  # an overhead below this fraction of the time is not reporte
 COMPUTE = 0.6  # compute counts as the bottleneck from this fraction of the time
 STRAGGLER_FACTOR = 1.2  # a worker is a straggler if it takes this multiple of the others' median time
 NO_DIAGNOSIS = "nothing to report"
-USE_AUTO = "--pattern auto finds the fastest layout that gives the same model."
+USE_AUTO = "--pattern auto looks for a faster layout that gives the same model."
 PER_MESSAGE_S = 200e-6  # fixed cost of a message: system calls, headers and Python overhead
 
 

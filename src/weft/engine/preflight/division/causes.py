@@ -159,8 +159,8 @@ def summed(trial: TriedTask) -> Failed:
         effect = "Weft treats it as a mean, so a client with larger batches counts too much"
     else:
         effect = (
-            f"Weft averages the {averaged_parts(trial)}, so the gradient is smaller than in a single process by a "
-            "factor of their number"
+            f"Weft averages over the {averaged_parts(trial)}, so the gradient is smaller than in a single process by "
+            "a factor of their number"
         )
     return Failed(
         f"{trial.name}.loss is a sum over the examples, not their mean. {effect}. Return a mean (reduction='mean'), "
