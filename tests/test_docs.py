@@ -82,6 +82,8 @@ def blocks() -> Iterator[Block]:
             continue
         if page.name == "tutorial.md":  # test_tutorial.py runs it
             continue
+        if page.name == "fine_tuning.md":  # test_fine_tuning_guide.py runs it
+            continue
         if page.name == "trained_model.md":  # finished_run/test_task_state.py runs it
             continue
         if page.name == "sites.md":  # its commands depend on each other, so they run as one script
