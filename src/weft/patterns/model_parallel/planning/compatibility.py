@@ -32,8 +32,8 @@ def check(split: ModelSplit, config: Config, pattern: str, autocast: str) -> Non
         )
     if not split.reshard_after_forward and not layout.uses(SHARDED) and config.workers > 1:
         raise Incompatible(
-            f"reshard=false only applies to sharded parameters, but the layout {layout} does not shard any. Remove "
-            "the option, or use --pattern mesh with -o sharded=2 or more."
+            f"reshard=false only applies to sharded parameters, but the layout {layout} does not shard any. "
+            "Remove the option, or use fewer replicas under sharded, or -o sharded=2 or more under mesh."
         )
     if facts.side_effects.writes_parameter and (layout.uses(SHARDED) or layout.uses(PIPELINE)):
         raise Incompatible(
