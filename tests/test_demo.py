@@ -8,6 +8,8 @@ import msgspec
 import pytest
 from tests.support.reports.comparisons import LOCAL, comparison, learning, race, row
 
+from weft.events import Event
+
 demo = SimpleNamespace(**runpy.run_path(str(Path(__file__).parents[1] / "examples" / "demo.py")))
 
 
@@ -31,3 +33,26 @@ def test_the_demo_claims_only_the_recovery_that_happened():
     assert "bit-equal" not in demo.describe_recovery({"faults": faults, "difference": 1e-7})
     assert "-o accumulate=4" in demo.describe_fitting({"steps": 2, "fitted": {"pattern_options": {"accumulate": 4}}})
     assert "changed nothing" in demo.describe_fitting({"steps": 2})
+
+
+def steps(first, last, seconds):
+    times = {"compute_s": seconds, "exchange_s": 0, "wait_s": 0, "data_s": 0}
+    return [Event(kind="ticks", member=0, values={"first": k, "last": k, **times}) for k in range(first, last + 1)]
+
+
+def test_the_demo_reports_the_measured_steps_around_a_switch():
+    balance = Event(kind="balance", values={"shares": [820, 204]})
+    events = [*steps(1, 10, 0.1), *steps(11, 20, 0.4), balance, *steps(21, 60, 0.2)]
+    assert demo.describe_adapting([{"step": 20, "to": "balanced batches"}], events).splitlines() == [
+        "A step took 100 ms before the slowdown, and then 400 ms.",
+        "After step 20, the run switched to balanced batches.",
+        "The workers ended with 820 and 204 examples of each batch.",
+        "From then on, a step took 200 ms.",
+    ]
+
+
+def test_the_demo_claims_no_switch_that_did_not_happen():
+    text = demo.describe_adapting([], [*steps(1, 10, 0.1), *steps(11, 60, 0.4)])
+    assert "and then 400 ms" in text
+    assert "kept its plan" in text
+    assert "switched" not in text
