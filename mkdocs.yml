@@ -47,6 +47,7 @@ nav:
   - Start:
       - Getting started: getting_started.md
       - Tutorial: tutorial.md
+      - Fine-tuning a large model: fine_tuning.md
       - Concepts: concepts.md
       - Choosing a pattern: choosing.md
       - Letting Weft choose: auto.md
