@@ -6,8 +6,8 @@ With `--data coco`, it reads coco/annotations/instances_train.json and the image
 The names may have a suffix, as in train2017. Photos need a pretrained model, as in `-t model=FOLDER -t size=512`.
 Many checkpoints on the hub, such as facebook/detr-resnet-50, also need the timm package.
 
-Weft warns about this loss, because it depends on how the batch is divided. DETR averages its box losses over boxes and
-its class loss over weighted queries, so no `num_examples` is right for both. As with DistributedDataParallel, several
+This loss depends on how the batch is divided, which the task declares. DETR averages its box losses over boxes and its
+class loss over weighted queries, so no `num_examples` is right for both. As with DistributedDataParallel, several
 workers therefore get a slightly different gradient than one.
 """
 
@@ -59,6 +59,7 @@ class Scenes(torch.utils.data.Dataset):
 
 class Detection(weft.Task):
     defaults = weft.Defaults(batch=32, epochs=10)
+    loss_compares_examples = True
     metric_goals = {"map": "max", "map50": "max"}
 
     def __init__(

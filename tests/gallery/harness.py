@@ -32,8 +32,8 @@ def events_of(run_dir, kind):
     return [event for event in read_events(Path(run_dir, "events.jsonl")) if event.kind == kind]
 
 
-def run_example(task, run_dir, options=None, *, warning=None, **settings):
-    """Train, and check that there is no warning, or only one that contains ``warning``.
+def run_example(task, run_dir, options=None, **settings):
+    """Train, and check that there is no warning.
 
     ``task`` is a file name in examples/, an absolute "file.py:Class", or an instance.
     """
@@ -41,9 +41,7 @@ def run_example(task, run_dir, options=None, *, warning=None, **settings):
         task = str(EXAMPLES / task)
     settings = {"workers": 2, "steps": STEPS, "batch": 8, "quiet": True} | settings
     result = weft.run(task, task_options=options, run_dir=run_dir, **settings)
-    warnings = [event.values["text"] for event in events_of(run_dir, "warning")]
-    assert len(warnings) == (warning is not None), warnings
-    assert all(warning in text for text in warnings), warnings
+    assert [event.values["text"] for event in events_of(run_dir, "warning")] == []
     return result
 
 

@@ -30,7 +30,6 @@ TASKS = {
     "segmentation": "segmentation.py:Segmentation",
     "diffusion": "diffusion.py:Diffusion",
 }
-WARNINGS = {"detection": "Detection.loss"}
 #: The randomness of all four tasks is in their training sets, so this subclass reads each example only once.
 WITHOUT_RANDOMNESS = """
 class Fixed({base}):
@@ -110,19 +109,19 @@ def options(tmp_path_factory):
 
 @pytest.mark.parametrize("field", TASKS)
 def test_task_ends_bit_equal_after_a_kill(tmp_path, options, field):
-    check_kill(TASKS[field], tmp_path, options[field], warning=WARNINGS.get(field))
+    check_kill(TASKS[field], tmp_path, options[field])
 
 
 @pytest.mark.usefixtures("split_finely")
 @pytest.mark.parametrize("field", TASKS)
 def test_task_under_sharded_equals_allreduce(tmp_path, options, field):
     precision = {"dtype": "float32", "tolerance": 1e-6} if field == "detection" else {}  # it cannot run in float64
-    check_sharded(TASKS[field], tmp_path, options[field], warning=WARNINGS.get(field), **precision)
+    check_sharded(TASKS[field], tmp_path, options[field], **precision)
 
 
 @pytest.mark.parametrize("field", TASKS)
 def test_task_trains_under_auto(tmp_path, options, field):
-    check_auto(TASKS[field], tmp_path, options[field], warning=WARNINGS.get(field))
+    check_auto(TASKS[field], tmp_path, options[field])
 
 
 @pytest.mark.parametrize("field", TASKS)
@@ -148,7 +147,7 @@ def test_second_pattern_trains_on_the_default_data(tmp_path, options, field, pat
     without_data = (
         options[field] | {"data": ""} | ({"decay": 0.999} if (field, pattern) == ("diffusion", "sharded") else {})
     )
-    result = run_example(TASKS[field], tmp_path / "run", without_data, pattern=pattern, warning=WARNINGS.get(field))
+    result = run_example(TASKS[field], tmp_path / "run", without_data, pattern=pattern)
     assert result.metrics
     assert all(map(math.isfinite, result.metrics.values()))
 

@@ -4,7 +4,7 @@ import json
 
 import pytest
 import torch
-from tests.support.models.losses import Summed, Weighted
+from tests.support.models.losses import RareClass, Summed, Weighted
 from tests.support.preflight import facts_of
 from tests.support.reference import Regression, train_reference
 from tests.support.tiers import allow_warnings
@@ -87,6 +87,7 @@ def test_the_plan_has_a_note_instead_of_a_warning(pattern, workers, note):
         (Summed, "is a sum over the examples"),
         (SummedCox, "is a sum over the examples"),
         (Weighted, "is a mean, but not over examples"),
+        (RareClass, "is a mean, but not over examples"),
         (WeightedWithPenalty, "is a mean, but not over examples"),
         (Unmasked, "depends on the padding"),
     ],

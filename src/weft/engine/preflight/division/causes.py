@@ -17,7 +17,8 @@ from weft.engine.preflight.tried_task import TriedTask
 from weft.utils.name_lists import summarize_names
 
 TOLERANCE = 0.01  # of a part's share in a mean
-FIT_TOLERANCE = 0.1  # the part of an error that other weights may leave unexplained, if the loss has a coupled term
+FIT_TOLERANCE = 0.05  # the part of an error that other weights may leave unexplained, if the loss has a coupled term
+MIN_MISMATCH = 0.1  # between those weights and the declared ones
 SUM_GROWTH = 1.8  # a sum at least doubles with its examples, while a mean gains at most a constant such as log(2)
 DECLARE = "set loss_compares_examples = True on the task"
 
@@ -96,7 +97,7 @@ def fitted_ratio(found: Comparison) -> float:
     if not (is_explained and 0 < share < 1):
         return 0.0
     ratio = share / (1 - share)
-    return ratio if abs(ratio / declared_ratio(found) - 1) > FIT_TOLERANCE else 0.0
+    return ratio if abs(ratio / declared_ratio(found) - 1) > MIN_MISMATCH else 0.0
 
 
 def declared_ratio(found: Comparison) -> float:
