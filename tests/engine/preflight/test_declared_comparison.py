@@ -35,6 +35,28 @@ class SummedCox(Cox):
     reduce = staticmethod(torch.sum)
 
 
+class SumsItsNegatives(Cox):
+    """A mean over examples that grows with the batch, as SigLIP's loss does."""
+
+    def loss(self, model, batch):
+        scores = model(batch[0]) @ batch[1].T
+        signs = 2 * torch.eye(len(scores)) - 1
+        return -nn.functional.logsigmoid(signs * scores).sum() / len(scores)
+
+
+class SummedWithPenalty(Summed):
+    def loss(self, model, batch):
+        return super().loss(model, batch) + 0.01 * model(batch[0]).mean().square()
+
+
+class RarelyCounted(Regression):
+    """A part of a small batch often has no target."""
+
+    def loss(self, model, batch):
+        mask = batch[0][:, :1] > 0.7
+        return (mask * (model(batch[0]) - batch[1]).square()).sum() / mask.sum().clamp(min=1)
+
+
 class WeightedWithPenalty(Weighted):
     def loss(self, model, batch):
         return super().loss(model, batch) + 0.01 * model(batch[0]).mean().square()
@@ -86,6 +108,7 @@ def test_the_plan_has_a_note_instead_of_a_warning(pattern, workers, note):
     [
         (Summed, "is a sum over the examples"),
         (SummedCox, "is a sum over the examples"),
+        (SummedWithPenalty, "is a sum over the examples"),
         (Weighted, "is a mean, but not over examples"),
         (RareClass, "is a mean, but not over examples"),
         (WeightedWithPenalty, "is a mean, but not over examples"),
@@ -97,6 +120,13 @@ def test_other_mistakes_keep_their_warnings(task, warning):
     assert warning in findings.warnings[0]
     assert findings.warns_of_loss
     assert "weft.gather" not in findings.warnings[0]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(4))
+def test_growth_and_empty_parts_are_not_misread(seed):
+    assert not facts_of(declared(SumsItsNegatives()), seed=seed).findings.warnings
+    assert "loss_compares_examples" not in facts_of(RarelyCounted(), seed=seed).findings.about_loss
 
 
 @pytest.mark.full

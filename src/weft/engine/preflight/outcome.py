@@ -94,3 +94,8 @@ def finding_of(outcome: Outcome | None) -> str:
 def shows_coupling(outcome: Outcome | None) -> bool:
     """Return True if a check found that the result depends on which examples are together in a batch."""
     return isinstance(outcome, Failed) and outcome.cause in (Cause.COUPLING, Cause.ROUTERS, Cause.PARTS)
+
+
+def shows_comparison(outcome: Outcome | None) -> bool:
+    """Return True if a check found only what a loss that compares examples on purpose would show."""
+    return isinstance(outcome, Failed) and outcome.cause in (Cause.COUPLING, Cause.ROUTERS)

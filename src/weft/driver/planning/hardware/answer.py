@@ -154,6 +154,8 @@ def notes_on(attempt: Attempt, shapes: Shapes, hardware: Hardware) -> Iterator[s
     facts = attempt.choices.resolved.facts
     memory = attempt.memory
     yield from shapes.notes
+    if facts.task.compares_examples:
+        yield "The loss compares examples, so the result depends on the local batches. The plan never divides them."
     if is_division_fitted(attempt.config) and attempt.forecast.fits:
         yield "Micro-batches change a loss that compares the examples of a batch. The run checks that, and warns."
     yield describe_logits(facts.profile.logits_share * memory.get("activations", 0), memory)

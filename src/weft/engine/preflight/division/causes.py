@@ -5,21 +5,21 @@ from __future__ import annotations
 from contextlib import suppress
 
 import numpy as np
-import torch
 
 from weft.engine.feed.batches import has_rows
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.preflight.division.consequences import averaged_parts, dependence
 from weft.engine.preflight.division.examples import Division
+from weft.engine.preflight.division.flat_gradients import FlatGradients
 from weft.engine.preflight.division.passes import Comparison, Passes
 from weft.engine.preflight.outcome import Cause, Failed
 from weft.engine.preflight.tried_task import TriedTask
 from weft.utils.name_lists import summarize_names
 
 TOLERANCE = 0.01  # of a part's share in a mean
-FIT_TOLERANCE = 0.05  # the part of an error that other weights may leave unexplained, if the loss has a coupled term
-MIN_MISMATCH = 0.1  # between those weights and the declared ones
-SUM_GROWTH = 1.8  # a sum at least doubles with its examples, while a mean gains at most a constant such as log(2)
+EXACT_FIT = 1e-3  # the part of a gradient's error that other weights may leave unexplained
+FIT_TOLERANCE = 0.05  # the same for a loss that also compares examples
+SUM_GROWTH = 2.2  # of the increase of a loss when its examples double again; it is 2 for linear growth
 DECLARE = "set loss_compares_examples = True on the task"
 
 
@@ -38,6 +38,10 @@ def of_loss(passes: Passes, division: Division, found: Comparison, rounding: flo
     with suppress(Exception):
         if failure := wrong_weights(passes, division, found, rounding):
             return failure
+    if failure := fitted_weights(
+        trial, division, found, FlatGradients.of(found), EXACT_FIT
+    ):  # a part may count nothing
+        return failure
     may_add_means = True
     with suppress(Exception):
         may_add_means = abs(passes.run(2 * division.whole).loss - found.whole.loss) <= rounding
@@ -61,47 +65,42 @@ def from_values(trial: TriedTask, found: Comparison, noise: float) -> Failed:
 
 def behind_comparison(passes: Passes, division: Division, found: Comparison) -> Failed | None:
     """Look for a sum or a wrong weight in a loss that compares examples on purpose, where no exact test applies."""
+    gradients = FlatGradients.of(found, without=passes.routers)
+    if gradients.is_sum(FIT_TOLERANCE):
+        return summed(passes.trial)
+    if failure := fitted_weights(passes.trial, division, found, gradients, FIT_TOLERANCE):
+        return failure
     with suppress(Exception):
-        if grows_like_a_sum(passes, division, found):
+        if outgrows_its_examples(passes, division, found):
             return summed(passes.trial)
-    if ratio := fitted_ratio(found):
-        return other_weights(passes.trial, division, found, ratio)
     return None
 
 
-def grows_like_a_sum(passes: Passes, division: Division, found: Comparison) -> bool:
-    """Return True if the loss grows at least in proportion when the batch is repeated two and four times."""
+def outgrows_its_examples(passes: Passes, division: Division, found: Comparison) -> bool:
+    """Return True if the loss grows faster than its examples when the batch is repeated two and four times.
+
+    A mean grows at most linearly, if each example adds up its negatives. A sum of such terms, or of logarithms of the
+    number of examples, grows faster.
+    """
     once = found.whole.loss
     twice = passes.run(2 * division.whole).loss
-    if not once or twice / once < SUM_GROWTH:
+    if not once or twice / once < 2:
         return False
     four_times = passes.run(4 * division.whole).loss
     return (four_times - twice) / (twice - once) >= SUM_GROWTH
 
 
-def fitted_ratio(found: Comparison) -> float:
-    """Return the ratio of the weights with which the parts' gradients almost give that of the batch.
-
-    Return 0 if no weights explain nearly all of the difference that those of ``num_examples`` leave.
-    """
-    if not found.whole.gradient:
-        return 0.0
-    first, second, whole, mean = (
-        torch.cat([gradient[name].expand_as(tensor).flatten() for name, tensor in found.whole.gradient.items()])
-        for gradient in (*(each.gradient for each in found), found.mean_gradient)
-    )
-    direction = first - second
-    share = float((whole - second) @ direction / (direction @ direction))
-    unexplained = (whole - second - share * direction).norm()
-    is_explained = unexplained < FIT_TOLERANCE * (whole - mean).norm()
-    if not (is_explained and 0 < share < 1):
-        return 0.0
-    ratio = share / (1 - share)
-    return ratio if abs(ratio / declared_ratio(found) - 1) > MIN_MISMATCH else 0.0
-
-
-def declared_ratio(found: Comparison) -> float:
-    return found.first.weight / found.second.weight
+def fitted_weights(
+    trial: TriedTask, division: Division, found: Comparison, gradients: FlatGradients, tolerance: float
+) -> Failed | None:
+    """Return a failure if the gradient is a weighted mean of its parts' with other weights, and so is the loss."""
+    share = gradients.fitted_share(tolerance)
+    if share is None:
+        return None
+    mean_loss = share * found.first.loss + (1 - share) * found.second.loss
+    if abs(found.whole.loss - mean_loss) > tolerance * found.scale:
+        return None
+    return other_weights(trial, division, found, share)
 
 
 def is_sum(found: Comparison, noise: float) -> bool:
@@ -130,7 +129,7 @@ def wrong_weights(passes: Passes, division: Division, found: Comparison, roundin
     first, second = division
     a, b, both = (each.loss for each in found)
     ratio = weight_ratio(a, b, both)
-    if abs(ratio / declared_ratio(found) - 1) <= TOLERANCE:
+    if abs(ratio * found.second.weight / found.first.weight - 1) <= TOLERANCE:
         return None
     if abs(ratio * len(second) / len(first) - 1) <= TOLERANCE:
         return Failed(
@@ -147,7 +146,7 @@ def wrong_weights(passes: Passes, division: Division, found: Comparison, roundin
     predicted = (of_first * a + of_second * b) / (of_first + of_second)
     if not (min(of_first, of_second) > 0 and abs(predicted - both) <= min(rounding, abs(found.error) / 10)):
         return None
-    return other_weights(trial, division, found, ratio)
+    return other_weights(trial, division, found, ratio / (1 + ratio))
 
 
 def weight_ratio(one: float, other: float, mean: float) -> float:
@@ -169,12 +168,13 @@ def summed(trial: TriedTask) -> Failed:
     )
 
 
-def other_weights(trial: TriedTask, division: Division, found: Comparison, ratio: float) -> Failed:
+def other_weights(trial: TriedTask, division: Division, found: Comparison, share: float) -> Failed:
+    declared = found.first.weight / (found.first.weight + found.second.weight)
     return Failed(
-        f"{trial.name}.loss is a mean, but not over examples. A batch of {len(division.first)} counts {ratio:.3g} "
-        f"times as much in it as another batch of {len(division.second)}, but Weft weights them by num_examples, "
-        f"which gives a ratio of {declared_ratio(found):.3g}. Define num_examples(self, batch) to return the count "
-        "that the loss averages over (non-padding tokens, nodes, or the sum of weights)."
+        f"{trial.name}.loss is a mean, but not over examples. {len(division.first)} of a batch's "
+        f"{len(division.whole)} examples make up {share:.1%} of its weight, but Weft weights them by num_examples, "
+        f"which gives them {declared:.1%}. Define num_examples(self, batch) to return the count that the loss averages "
+        "over (non-padding tokens, nodes, or the sum of weights)."
     )
 
 

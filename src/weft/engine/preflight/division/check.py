@@ -37,6 +37,7 @@ from weft.engine.preflight.outcome import (
     agrees,
     attempt,
     lacks_memory,
+    shows_comparison,
     worst_outcome,
 )
 from weft.engine.preflight.step_cost import LIGHT_BYTES
@@ -225,10 +226,9 @@ class DivisionCheck:
             is_measurable = measures_noise and not trial.is_private and found.scale > NEGLIGIBLE
             return self._judge_noise(division) if is_measurable else RANDOM_LOSS
         of_gradient = self._judge_gradient(division, found)
-        if isinstance(of_gradient, Failed) and of_gradient.cause is Cause.ROUTERS:
-            return of_gradient
-        outcome = worst_outcome([self._judge_loss(division, found), of_gradient])
-        if trial.declares_comparison and isinstance(outcome, Failed) and outcome.cause is Cause.COUPLING:
+        is_in_routers = isinstance(of_gradient, Failed) and of_gradient.cause is Cause.ROUTERS
+        outcome = of_gradient if is_in_routers else worst_outcome([self._judge_loss(division, found), of_gradient])
+        if trial.declares_comparison and shows_comparison(outcome):
             return causes.behind_comparison(passes, division, found) or outcome
         return outcome
 

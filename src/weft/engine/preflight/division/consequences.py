@@ -58,7 +58,8 @@ def describe_declared(trial: TriedTask) -> str:
     if "micro-batches" in parts:
         compared = "each micro-batch"
     elif parts:
-        compared = f"each local batch of {trial.local_batch:,}"
+        is_even = trial.config.batch % trial.num_local_batches == 0
+        compared = f"each local batch of {'' if is_even else 'up to '}{trial.local_batch:,}"
     elif trial.pattern.workload.forms_own_batches:
         compared = "one client's batch"
     else:

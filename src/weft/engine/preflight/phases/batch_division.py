@@ -11,7 +11,7 @@ import torch
 from weft.engine.checks.trial_pass import passes_for
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.preflight.division import consequences
-from weft.engine.preflight.outcome import Cause, Failed, Outcome, agrees, attempt, finding_of, shows_coupling
+from weft.engine.preflight.outcome import Cause, Failed, agrees, attempt, finding_of, shows_comparison, shows_coupling
 from weft.engine.preflight.phases.checks import WORKER_CHECKS, CheckRunner, DividedBatch
 from weft.engine.preflight.probes.batch_norm import min_batch_size
 from weft.engine.preflight.tried_task import TriedTask
@@ -106,7 +106,8 @@ def slowdown_warnings(trial: TriedTask) -> list[str]:
 def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
     runner.run(trial, [DividedBatch()])
     outcome = runner.outcomes.get(Check.DIVIDED_BATCH)
-    if trial.declares_comparison and not is_mistake(outcome):
+    is_mistake = isinstance(outcome, Failed) and not shows_comparison(outcome)
+    if trial.declares_comparison and not is_mistake:
         runner.outcomes.pop(Check.DIVIDED_BATCH, None)
         outcome = None
     about_loss = finding_of(outcome)
@@ -124,11 +125,6 @@ def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
         warnings=warnings,
         least_examples=min_batch_size(trial.task, trial.model, trial.load) if runner.may_normalize else 1,
     )
-
-
-def is_mistake(outcome: Outcome | None) -> bool:
-    """Return True if a check has found something that comparing examples does not explain."""
-    return isinstance(outcome, Failed) and outcome.cause not in (Cause.COUPLING, Cause.ROUTERS)
 
 
 def needs_fixed_validation(trial: TriedTask, runner: CheckRunner, probes: ProbeResults) -> bool:
