@@ -89,6 +89,7 @@ def test_a_collapse_right_after_a_restart_is_detected():
 
 
 PENALTY = [0.0] * 5 + list(np.linspace(0.01, 0.1, 195))
+RUINED = list(np.linspace(0.3, 3.0, 200))
 COLLAPSING = LEARNING + [2.3] * 100
 REWARD = {"reward": "max"}
 ACCURACY = {"accuracy": "max", "loss": "min"}
@@ -124,7 +125,11 @@ def logged_run(folder, losses, goals, scores):
         pytest.param(PENALTY, REWARD, [0.2, 0.9, np.nan, np.nan], 150, id="not finite"),
         pytest.param(PENALTY, REWARD, [0.9], None, id="one evaluation"),
         pytest.param(PENALTY, REWARD, [1.0, 1.0, 0.93, 0.93], None, id="perfect from the first evaluation"),
-        pytest.param(PENALTY, {"loss": "min"}, [0.5, 0.9], 200, id="validation loss rises"),
+        pytest.param(PENALTY, {"loss": "min"}, [0.05, 0.1], None, id="the validation loss is the penalty"),
+        pytest.param(RUINED, {"loss": "min"}, [1.5, 3.0], 200, id="validation loss rises"),
+        pytest.param(RUINED, {"loss": "min"}, [3.0], 200, id="one validation loss far above the start"),
+        pytest.param(RUINED, {"loss": "min"}, [0.3], None, id="a curriculum keeps the validation loss"),
+        pytest.param(RUINED, REWARD | {"loss": "min"}, [3.0], None, id="the task has its own metric"),
         pytest.param(COLLAPSING, ACCURACY, [0.9], 120, id="fell and came back"),
         pytest.param(PENALTY, {"reward": ""}, [0.2, 0.9], None, id="no direction"),
         pytest.param(COLLAPSING, ACCURACY, [0.2, 0.9, 0.8, 0.8], 150, id="still better than at first"),

@@ -11,7 +11,7 @@ from tests.support.reports.live_view import make_plan
 from weft.events import Event
 from weft.report.run_display import RunDisplay
 
-REPORT = "LOAD REPORT\nKey  | Status\n-----+-------\nhead | MISSING\n\nNotes:\n- MISSING: initialized\n"
+REPORT = "BertForSequenceClassification LOAD REPORT from: encoder\nKey  | Status\n-----+-------\nhead | MISSING\n\nNotes:\n- MISSING: initialized\n"
 
 
 def shown(before_plan=(), during=(), workers=2):
@@ -56,6 +56,17 @@ def test_a_restarted_worker_repeats_nothing():
 def test_a_paragraph_that_differs_has_no_gaps():
     first, second = (f"Traceback:\n  in train\n  in {name}\n" for name in ("loss", "collate"))
     assert shown(during=[(0, first), (1, second)])[3:] == ["1| Traceback:", "1|   in train", "1|   in collate"]
+
+
+def test_a_traceback_keeps_an_exception_that_another_one_had():
+    first, second = (f"Traceback (most recent call last):\n  in {name}\nOSError: gone\n" for name in ("image", "label"))
+    expected = [f"1| {line}" for line in (second + first).splitlines()]
+    assert shown(during=[(0, first), (1, second), (1, first), (2, first)])[3:] == expected
+
+
+def test_the_preflight_may_repeat_a_line_under_another_heading():
+    text = "Split train\nclasses: 3\nmissing: 0\nSplit validation\nclasses: 3\nmissing: 0\n"
+    assert shown([(0, text)], [(0, text), (1, text)]) == [f"0| {line}" for line in text.splitlines()]
 
 
 def test_workers_that_overtake_each_other_repeat_nothing():

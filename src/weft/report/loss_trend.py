@@ -19,6 +19,7 @@ LOST_PROGRESS = 0.5  # the fraction of its decrease that the loss must have lost
 MIN_RISE = 0.5  # relative to the best loss; it applies if the progress was within the noise
 FIRST_MARGIN = 2.0  # the first few losses underestimate the noise, so later ones must exceed them by far
 MIN_GAIN = 0.5  # of a validation metric between two evaluations, relative to its value; more evaluations need less
+MIN_START = 0.1  # a smaller one of the first losses, relative to the largest, shows that they start at zero
 MIN_DROP = 0.15  # of a validation metric below its best value, relative to that
 EXPLODED = 10.0  # a penalty that rises by design starts near zero, so only its size tells it from an explosion
 MAX_LOSS = 1e300  # larger losses are clamped, so that sums stay finite
@@ -40,12 +41,14 @@ class LossTrend(msgspec.Struct):
     has lost most of the progress. The first condition rules out noise and spikes, whatever their distribution.
 
     Some losses rise by design, as in reinforcement learning. A rise is therefore a collapse only if the loss had fallen
-    before, if it has exploded, or if the task's main validation metric has dropped. It is never one while that metric
+    before, if it has exploded, or if the validation shows one. It is never one while the task's main validation metric
     improves.
 
     Attributes:
         scores: The values of ``metric`` by step, with the sign that makes higher ones better. The first one is the
             last that precedes the end of ``best``, if there is one.
+        starts_at_zero: Whether the loss looks like a penalty. Its validation loss then says nothing about quality.
+        validation_loss: The latest one.
     """
 
     first: Window | None = None
@@ -54,6 +57,8 @@ class LossTrend(msgspec.Struct):
     metric: str = ""
     scores: list[tuple[int, float]] = []
     has_validation_loss: bool = True
+    starts_at_zero: bool = False
+    validation_loss: float | None = None
 
     def add(self, step: int, loss: float) -> None:
         if not math.isfinite(loss):  # workers handle such steps
@@ -66,6 +71,7 @@ class LossTrend(msgspec.Struct):
         if self.first is None and len(losses) == FIRST_STEPS:
             self.first = Window(step, fmean(losses), ceiling + FIRST_MARGIN * abs(ceiling))
             self.best = self.first
+            self.starts_at_zero = min(losses) <= MIN_START * abs(ceiling)
         elif self.best is not None and len(losses) == WINDOW and ceiling < self.best.ceiling:
             self.best = Window(step, fmean(losses), ceiling)
             self._trim_scores()
@@ -78,6 +84,8 @@ class LossTrend(msgspec.Struct):
             self.scores.clear()
         self.metric = metric
         self.has_validation_loss = "loss" in goals
+        loss = metrics.get("loss", math.nan)
+        self.validation_loss = None if math.isnan(loss) else min(max(loss, -MAX_LOSS), MAX_LOSS)
         score = value if goals.get(metric) == "max" else -value
         if not math.isfinite(score):  # JSON could not store it
             score = -MAX_LOSS
@@ -112,14 +120,22 @@ class LossTrend(msgspec.Struct):
         return scores[-1] - scores[0] > noise
 
     @property
-    def has_metric_dropped(self) -> bool:
-        """Whether the latest validation metric is far worse than its best value."""
+    def worsened_metric(self) -> str:
+        """The validation metric that shows a collapse, or ""."""
         scores = [score for _, score in self.scores]
-        return self.has_metric_trend and max(scores) - scores[-1] > MIN_DROP * abs(max(scores))
+        has_dropped = self.has_metric_trend and max(scores) - scores[-1] > MIN_DROP * abs(max(scores))
+        if has_dropped and not (self.metric == "loss" and self.starts_at_zero):
+            return self.metric
+
+        # One evaluation can only be compared with the first steps, and only if the task names no metric of its own.
+        if self.first is None or self.validation_loss is None or self.starts_at_zero:
+            return ""
+        return "loss" if self.metric in ("loss", "accuracy") and self.validation_loss > self.first.ceiling else ""
 
     def rewind(self, step: int) -> None:
         discard_after(self.recent, step)
         discard_after(self.scores, step)
+        self.validation_loss = None
         if self.first is not None and self.first.step > step:
             self.first = self.best = None
         if self.best is not None and self.best.step - WINDOW > step:
@@ -163,6 +179,6 @@ class LossTrend(msgspec.Struct):
             can_decide = self.has_validation_loss or self.has_metric_trend
             hint = "" if can_decide else " If this loss rises by design, set --eval-every, so that the metric decides."
             return f"{rise} {REMEDY}{hint}"
-        if self.has_metric_dropped:
-            return f"{rise.removesuffix('.')}, and the validation {self.metric} got worse. {REMEDY}"
+        if metric := self.worsened_metric:
+            return f"{rise.removesuffix('.')}, and the validation {metric} got worse too. {REMEDY}"
         return ""

@@ -20,6 +20,8 @@ WARNING_START = re.compile(r".+?\.py:\d+: (\w*Warning: .*)")
 MAX_WARNING_LINES = 20
 KEPT_WARNINGS = 1000
 KEPT_LINES = 100_000
+MIN_REPORT = 40  # characters; a process may repeat a shorter line under another heading
+TRACEBACK = "Traceback (most recent call last)"
 MAX_PARAGRAPH = 200  # lines
 COLOR = re.compile(r"\x1b\[[\d;]*m")
 BAR_TIMING = re.compile(r" \[[\d:]+<[\d:?]+, +[^,\]]*(?:/s|s/\w+)")  # the part of tqdm's line that differs by chance
@@ -66,6 +68,7 @@ class Paragraph(NamedTuple):
     key: int  # a hash of its lines so far
     length: int
     hidden: list[str]  # its last lines, which another process has shown
+    is_traceback: bool = False  # the next unindented line belongs to it too
 
 
 NO_PARAGRAPH = Paragraph(key=0, length=0, hidden=[])
@@ -100,7 +103,7 @@ class RepeatedOutput:
         """Return the lines to show for the next ``line`` of a process.
 
         Args:
-            is_trial: Whether the process's own repetitions are dropped too, as those of the preflight's many calls.
+            is_trial: Whether the process's own repeated reports are dropped too, as the preflight's many calls print.
         """
         if len(self._shown) >= KEPT_LINES:
             self._shown.clear()
@@ -109,24 +112,26 @@ class RepeatedOutput:
 
         # Identify the line together with the earlier ones of its paragraph.
         text = BAR_TIMING.sub("", COLOR.sub("", line))
-        earlier = self._paragraphs.get(member, NO_PARAGRAPH)
-        is_start = not text[:1].isspace() and any(map(str.isalnum, text))
-        if (is_start and not self._warnings.continues(member, line)) or earlier.length >= MAX_PARAGRAPH:
-            earlier = NO_PARAGRAPH
+        previous = self._paragraphs.get(member, NO_PARAGRAPH)
+        is_indented = text[:1].isspace() or not any(map(str.isalnum, text))
+        continues = is_indented or previous.is_traceback or self._warnings.continues(member, line)
+        earlier = previous if continues and previous.length < MAX_PARAGRAPH else NO_PARAGRAPH
         key = hash((earlier.key, text))
+        is_traceback = text.startswith(TRACEBACK) or (earlier.is_traceback and is_indented)
 
-        count = 1
-        if not is_trial:
-            self._printed[member][key] += 1
-            count = self._printed[member][key]
-        if count <= self._shown[key]:
-            self._paragraphs[member] = Paragraph(key, earlier.length + 1, [*earlier.hidden, line])
+        self._printed[member][key] += 1
+        count = self._printed[member][key]
+        if is_trial and (len(text) >= MIN_REPORT or previous.hidden):
+            count = 1
+        is_new = count > self._shown[key] or (earlier.is_traceback and not earlier.hidden)
+        hidden = [] if is_new else [*earlier.hidden, line]
+        self._paragraphs[member] = Paragraph(key, earlier.length + 1, hidden, is_traceback)
+        if not is_new:
             return []
 
         differs = earlier.key in self._continued  # otherwise, this process is only ahead of the others
-        self._shown[key] = count
+        self._shown[key] = max(count, self._shown[key])
         self._continued.add(earlier.key)
-        self._paragraphs[member] = Paragraph(key, earlier.length + 1, hidden=[])
         return [*earlier.hidden, line] if differs else [line]
 
 

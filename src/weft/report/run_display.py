@@ -43,6 +43,8 @@ class RunDisplay:
             self._statuses.add(text)
             self.printout.clear_bar()
             self.console.print(f"{text}...", style="dim", markup=False, highlight=False)
+        elif self.view is None:
+            self.printout.repeats.restart(0)
 
     def on_plan(self, plan: Plan) -> None:
         from weft.report.notebook import NotebookView
@@ -53,6 +55,7 @@ class RunDisplay:
         console.print(render_plan(plan, self.brief))
         self.view = NotebookView(plan, console) if self.notebook else LiveView(plan, console, console.is_terminal)
         self.view.repeats = self.printout.repeats
+        self.view.repeats.restart(0)  # worker 0 follows the preflight
 
     def on_event(self, event: Event) -> None:
         if event.kind == "tracker":

@@ -583,7 +583,7 @@ def closing_summary(result: Mapping[str, Any], summary: Summary, plan: Plan, bri
     if collapse:
         rows.append(("collapse", Text(collapse, "bold yellow")))
     elif finished and (rise := finished.get("rise")):
-        rows.append(("trend", f"{rise} Some losses do so by design, so judge the model by its validation."))
+        rows.append(("trend", f"{rise} Some losses rise by design. Otherwise, lower the learning rate."))
     if privacy := summary.latest(PrivacyPayload):
         rows.append(("privacy", Text.assemble((_spent(privacy), "bold"), " · validation metrics are not private")))
     if participation := summary.latest(ParticipationPayload):
