@@ -16,6 +16,7 @@ from tests.gallery.harness import (
     plain_loop,
     run_example,
 )
+from tests.support.command_line import weft_command
 from tests.support.data.gallery_files import OPTIONS, write_files, write_lines
 
 import weft
@@ -91,6 +92,15 @@ def test_example_runs_under_its_second_pattern(name, pattern, tmp_path):
 @pytest.mark.parametrize("name", OPTIONS)
 def test_example_under_sharded_equals_allreduce(name, tmp_path):
     check_sharded(name, tmp_path, OPTIONS[name])
+
+
+@pytest.mark.multiprocess
+@pytest.mark.warm
+def test_sparse_tables_under_sharded_get_the_advice_that_helps():
+    done = weft_command("explain", str(EXAMPLES / "recommender.py"), "--workers", "2", "-p", "sharded", check=True)
+    output = " ".join((done.stdout + done.stderr).split())
+    assert "of the parameters. Use --pattern ps" in output
+    assert "stages" not in output
 
 
 @pytest.mark.multiprocess

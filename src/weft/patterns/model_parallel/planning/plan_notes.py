@@ -44,11 +44,10 @@ def warnings(split: ModelSplit) -> list[str]:
     layout = split.layout
     if not layout.splits_model or layout.offloads or split.held_share <= MAX_USEFUL_SHARE or split.why_uneven:
         return []
-    text = (
-        f"Splitting saves almost no memory, because one worker still holds {split.held_share:.0%} of the parameters. "
-        "Use --pattern sharded, which divides every parameter among the workers."
-    )
-    return [with_page(text, "sharded")]
+    text = f"Splitting saves almost no memory, because one worker still holds {split.held_share:.0%} of the parameters."
+    if any(p.sparse for p in split.facts.model.params):  # only sharded accepts them, and it keeps them whole
+        return [with_page(f"{text} Use --pattern ps, which divides tables with sparse gradients.", "embeddings")]
+    return [with_page(f"{text} Use --pattern sharded, which divides every parameter among the workers.", "sharded")]
 
 
 def _held_parameters(split: ModelSplit) -> Iterator[str]:
@@ -60,7 +59,8 @@ def _held_parameters(split: ModelSplit) -> Iterator[str]:
     tensor = TensorFacts.find(split.facts)
     nbytes = Counter[tuple[str, str]]()
     for p in split.facts.model.params:
-        if p.name in split.duplicated_params:
+        is_kept_by_sharding = layout.uses(SHARDED) and (p.sparse or not p.shape)  # its own note names the tables
+        if p.name in split.duplicated_params and not is_kept_by_sharding:
             why = "stages on several workers use it"
             if tensor and p.name not in tensor.parameters:
                 why = tensor.unsharded_reasons.get(p.name, "splitting it would save too little")
