@@ -6,6 +6,7 @@ The commands run in the test process, and their workers are forked as usual.
 from __future__ import annotations
 
 import os
+import re
 import shlex
 import signal
 import socket
@@ -221,16 +222,17 @@ def test_disk_that_fills_up_gives_a_clear_error(tmp_path: Path, monkeypatch) -> 
 
 
 PRINTS = """
-import logging, sys, warnings
+import logging, os, sys, warnings
 from tests.support.reference import Regression
 
 class Prints(Regression):
     def loss(self, model, batch):
-        print("printed", "word " * 40 + "end")
+        own = f"{os.getpid()} "  # the terminal shows identical lines only once
+        print(own + "printed", "word " * 40 + "end")
         sys.stderr.write("\\r 50%|##"); sys.stderr.flush()
-        logging.warning("logged " + "word " * 40 + "end")
-        sys.stderr.write("\\r100%|####\\n"); sys.stderr.flush()
-        print("no newline", end="")
+        logging.warning(own + "logged " + "word " * 40 + "end")
+        sys.stderr.write(f"\\r{own}100%|####\\n"); sys.stderr.flush()
+        print(own + "no newline", end="")
         return super().loss(model, batch)
 """
 
@@ -242,8 +244,9 @@ def test_concurrent_worker_output_keeps_lines_intact(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     done = subprocess.run(command, capture_output=True, text=True, timeout=110, cwd=tmp_path, env=environment)
     assert done.returncode == 0, done.stderr
+    after_plan = done.stdout.partition(" · allreduce · ")[2]
     for worker in (0, 1):
-        lines = [line[3:] for line in done.stdout.splitlines() if line.startswith(f"{worker}| ")]
+        lines = [re.sub(r"\d+ ", "", line[3:]) for line in after_plan.splitlines() if line.startswith(f"{worker}| ")]
         words = "word " * 40 + "end"
         printed = [line for line in lines if "printed" in line]
         assert printed == [f"{'no newline' * (k > 0)}printed {words}" for k in range(len(printed))]

@@ -171,7 +171,15 @@ def test_an_ignored_sighup_stays_ignored() -> None:
 @pytest.mark.multiprocess
 def test_a_run_saves_when_its_terminal_is_closed(tmp_path: Path) -> None:
     master, terminal = os.openpty()
-    on_terminal = ["sh", "-c", f'TERM=xterm exec "$@" >{os.ttyname(terminal)} 2>&1', "sh"]
+    # Under nohup, the run would inherit that SIGHUP is ignored.
+    on_terminal = [
+        "env",
+        "--default-signal=HUP",
+        "sh",
+        "-c",
+        f'TERM=xterm exec "$@" >{os.ttyname(terminal)} 2>&1',
+        "sh",
+    ]
     os.close(terminal)
     with job(tmp_path, [*on_terminal, *WEFT, *run(tmp_path), "--workers", "2"]) as everyone:
         os.close(master)
