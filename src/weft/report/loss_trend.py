@@ -19,8 +19,8 @@ LOST_PROGRESS = 0.5  # the fraction of its decrease that the loss must have lost
 MIN_RISE = 0.5  # relative to the best loss; it applies if the progress was within the noise
 FIRST_MARGIN = 2.0  # the first few losses underestimate the noise, so later ones must exceed them by far
 MIN_GAIN = 0.5  # of a validation metric between two evaluations, relative to its value; more evaluations need less
-MIN_START = 0.1  # a smaller one of the first losses, relative to the largest, shows that they start at zero
-MIN_DROP = 0.15  # of a validation metric below its best value, relative to that
+MIN_START = 0.1  # a loss starts at zero if one of its first values is below this fraction of the largest
+MIN_DROP = 0.15  # the relative drop of a validation metric that shows a collapse
 EXPLODED = 10.0  # a penalty that rises by design starts near zero, so only its size tells it from an explosion
 MAX_LOSS = 1e300  # larger losses are clamped, so that sums stay finite
 REMEDY = "Lower the learning rate or the momentum, or clip the gradients."
@@ -48,7 +48,7 @@ class LossTrend(msgspec.Struct):
         scores: The values of ``metric`` by step, with the sign that makes higher ones better. The first one is the
             last that precedes the end of ``best``, if there is one.
         starts_at_zero: Whether the loss looks like a penalty. Its validation loss then says nothing about quality.
-        validation_loss: The latest one.
+        validation_loss: The loss of the latest evaluation, if it has one.
     """
 
     first: Window | None = None

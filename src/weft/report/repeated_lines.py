@@ -103,7 +103,7 @@ class RepeatedOutput:
         """Return the lines to show for the next ``line`` of a process.
 
         Args:
-            is_trial: Whether the process's own repeated reports are dropped too, as the preflight's many calls print.
+            is_trial: Whether to drop the process's own repetitions too. The preflight calls the task many times.
         """
         if len(self._shown) >= KEPT_LINES:
             self._shown.clear()

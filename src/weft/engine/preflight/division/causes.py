@@ -19,7 +19,7 @@ from weft.utils.name_lists import summarize_names
 TOLERANCE = 0.01  # of a part's share in a mean
 EXACT_FIT = 1e-3  # the part of a gradient's error that other weights may leave unexplained
 FIT_TOLERANCE = 0.05  # the same for a loss that also compares examples
-SUM_GROWTH = 2.2  # of the increase of a loss when its examples double again; it is 2 for linear growth
+SUM_GROWTH = 2.2  # the ratio of a loss's increases over two doublings of the batch; linear growth gives 2
 DECLARE = "set loss_compares_examples = True on the task"
 
 
@@ -38,9 +38,8 @@ def of_loss(passes: Passes, division: Division, found: Comparison, rounding: flo
     with suppress(Exception):
         if failure := wrong_weights(passes, division, found, rounding):
             return failure
-    if failure := fitted_weights(
-        trial, division, found, FlatGradients.of(found), EXACT_FIT
-    ):  # a part may count nothing
+    # The losses cannot show a weight of zero, but the gradients can.
+    if failure := fitted_weights(trial, division, found, FlatGradients.of(found), EXACT_FIT):
         return failure
     may_add_means = True
     with suppress(Exception):

@@ -217,7 +217,7 @@ class DivisionCheck:
         passes.upcasts = False
         found = passes.compare(division, backward)
         if passes.operations.has_class_weights and type(trial.task).num_examples is Task.num_examples:
-            if not (trial.loss_gathers or trial.declares_comparison):  # the values then show if it is the only term
+            if not (trial.loss_gathers or trial.declares_comparison):  # such a loss may have other terms too
                 return causes.class_weights(trial)
         if not math.isfinite(found.error) or not found.shares:
             return self._judge_undefined(division, found)

@@ -1,4 +1,4 @@
-"""Says what a finding about the loss means for one run: what divides its batches, and how to avoid that."""
+"""Descriptions of how a run divides its batches, for the warnings and notes about its loss."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def dividers(trial: TriedTask, is_coupled: bool) -> list[str]:
 
 
 def averaged_parts(trial: TriedTask) -> str:
-    """Name the parts whose losses the run weights and averages. A run without any may get micro-batches."""
+    """Name the parts whose losses the run averages. The default is micro-batches, which Weft may add later."""
     clients = ["clients"] if trial.pattern.workload.forms_own_batches else []
     return " and ".join([*clients, *dividers(trial, is_coupled=False)]) or "micro-batches"
 
@@ -53,7 +53,7 @@ def whole_batch_remedy(trial: TriedTask, may_gather: bool) -> str:
 
 
 def describe_declared(trial: TriedTask) -> str:
-    """Say which examples a loss compares whose task has declared that, and what the result therefore depends on."""
+    """Return the plan's note for a task that sets ``loss_compares_examples``."""
     parts = dividers(trial, is_coupled=True)
     if "micro-batches" in parts:
         compared = "each micro-batch"

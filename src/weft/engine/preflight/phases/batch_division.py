@@ -49,7 +49,8 @@ def check_batch_division(
     is_fixed = needs_fixed_validation(trial, runner, probes)
     torch.set_num_threads(trial.threads.timed)
 
-    warning = loss_warning(trial, probes) if runner.is_thorough else ""
+    is_divided = bool(consequences.dividers(trial, bool(probes.couples_examples)))
+    warning = loss_warning(trial, probes, is_divided) if runner.is_thorough else ""
     warnings = [check_warning(warning)] if warning else []
     notes: list[str] = []
     if probes.couples_examples and not trial.is_grouped:
@@ -60,7 +61,6 @@ def check_batch_division(
     if min_batch > 1:
         warnings += batch_norm_warnings(trial, min_batch)
 
-    is_divided = bool(consequences.dividers(trial, bool(probes.couples_examples)))
     about_loss = probes.about_loss
     if trial.declares_comparison:
         about_loss = about_loss or consequences.describe_declared(trial)
@@ -71,11 +71,10 @@ def check_batch_division(
     return DivisionFindings(probes, about_loss, warns_of_loss, min_batch, warnings, is_fixed, notes)
 
 
-def loss_warning(trial: TriedTask, probes: ProbeResults) -> str:
+def loss_warning(trial: TriedTask, probes: ProbeResults, is_divided: bool) -> str:
     """Return the finding about the loss if it affects this run, and otherwise ""."""
-    is_coupled = bool(probes.couples_examples)
-    weights_clients = trial.pattern.workload.forms_own_batches and not is_coupled
-    return probes.about_loss if weights_clients or consequences.dividers(trial, is_coupled) else ""
+    weights_clients = trial.pattern.workload.forms_own_batches and not probes.couples_examples
+    return probes.about_loss if is_divided or weights_clients else ""
 
 
 def coupling_notes(trial: TriedTask, has_warning: bool) -> list[str]:
