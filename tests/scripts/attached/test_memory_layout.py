@@ -1,6 +1,7 @@
 """Scripts with non-contiguous parameters and a fused optimizer train as they do without Weft."""
 
 import itertools
+import warnings
 from functools import partial
 
 import pytest
@@ -11,6 +12,7 @@ from tests.support.reference import distance
 from tests.support.scripts.attached_scripts import Plain
 from tests.support.scripts.ddp_scripts import both
 from tests.support.scripts.script_workers import on_workers
+from torch import nn
 from torch.utils.data import DataLoader, TensorDataset
 
 import weft
@@ -55,6 +57,27 @@ def attached(attach, fused):
 def test_an_attached_script_equals_plain_pytorch(tmp_path, pattern):
     (expected,) = on_workers(partial(attached, Plain, fused=False), tmp_path / "plain", 1)
     for found in on_workers(partial(attached, weft.attach, fused=True), tmp_path, 2, pattern):
+        assert distance(found, expected) < 1e-9
+
+
+def changes_a_view(attach):
+    """The block and the model each return a view, which the script then changes in place."""
+    warnings.filterwarnings("error", "FSDP2-wrapped module")
+    run = attach()
+    _, _, loader = build(fused=False)
+    block = nn.Sequential(nn.Linear(6, 8), nn.Linear(8, 8), nn.Unflatten(1, (1, 8)))
+    model = nn.Sequential(block, nn.ReLU(inplace=True), nn.Linear(8, 1), nn.Flatten()).double()
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), loader)
+    for x, y in loader:
+        optimizer.zero_grad()
+        F.mse_loss(model(x.double()).mul_(2), y.double()).backward()
+        optimizer.step()
+    return model.state_dict()
+
+
+def test_a_sharded_script_may_change_a_view_in_place(tmp_path):
+    (expected,) = on_workers(partial(changes_a_view, Plain), tmp_path / "plain", 1)
+    for found in on_workers(partial(changes_a_view, weft.attach), tmp_path, 2, "sharded"):
         assert distance(found, expected) < 1e-9
 
 

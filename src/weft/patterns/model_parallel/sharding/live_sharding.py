@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.fsdp import _common_utils
 from torch.distributed.tensor import DTensor
 from torch.nn.utils import clip_grad
 from torch.utils.weak import WeakIdKeyDictionary
@@ -61,6 +62,8 @@ def shard(modules: Sequence[nn.Module], sharder: Sharder) -> WeakIdKeyDictionary
         blocks = with_own_parameters(model, {names[block]: block for block in outermost(model)})
         # A container is never called, so it would never be gathered.
         called = [block for block in blocks.values() if type(block).forward is not nn.Module.forward]
+        for module in [model, *called]:
+            module.register_forward_hook(copy_views)  # before FSDP's hook
         with keeping_attributes(model):
             sharder.apply(model, called, reshard_root=sharder.reshard)
         for name, new in model.named_parameters():
@@ -70,6 +73,18 @@ def shard(modules: Sequence[nn.Module], sharder: Sharder) -> WeakIdKeyDictionary
             old.data = old.new_empty(0)
             old.__class__ = ReplacedParameter
     return successors
+
+
+def copy_views(module: nn.Module, args: Any, output: Any) -> Any:
+    """Replace the views in a module's output with copies.
+
+    FSDP gathers a module again through a hook on its output. Changing a view in place would drop that hook.
+    """
+    tensors = _common_utils.collect_grad_tensors(output)
+    if all(tensor._base is None for tensor in tensors):
+        return output
+    copies = (tensor if tensor._base is None else tensor.clone() for tensor in tensors)
+    return _common_utils.replace_grad_tensors(output, copies)
 
 
 def check(model: nn.Module, device: str) -> None:
