@@ -80,6 +80,7 @@ def test_a_task_that_does_not_fit_gets_the_smallest_number_of_gpus():
     ],
 )
 def test_a_large_model_is_planned_in_little_memory(task, hardware):
+    pytest.importorskip("transformers")
     plan = planned_runs.explain(task, "--hardware", hardware, "-o", "autocast=bf16", preexec_fn=limit_memory)
     assert plan["num_parameters"] == pytest.approx(PARAMETERS[task], rel=0.002)
     assert not plan["missing"]
@@ -98,6 +99,7 @@ def test_a_large_model_is_planned_in_little_memory(task, hardware):
     "pattern", [pytest.param("sharded", marks=pytest.mark.full), pytest.param("auto", marks=pytest.mark.soak)]
 )
 def test_a_preflight_that_does_not_fit_falls_back_to_the_shapes(pattern):
+    pytest.importorskip("transformers")
     flags = ["--pattern", pattern, "--workers", "8", "--batch", "8"]
     plan = planned_runs.explain("Llama8B", *flags, preexec_fn=limit_memory)
     memory = plan["members"][0]["memory"]

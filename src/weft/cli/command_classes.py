@@ -65,7 +65,9 @@ class Command(TyperCommand):
         for title, params in {"Arguments": arguments, **option_sections(self.get_params(ctx))}.items():
             if params:
                 with formatter.section(title):
-                    formatter.write_dl([param.get_help_record(ctx) for param in params])
+                    records = (param.get_help_record(ctx) for param in params)
+                    # Typer 0.20 escapes "[default: ...]" for Rich, even in plain help.
+                    formatter.write_dl([(names, text.replace("\\[", "[")) for names, text in records])
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         try:
