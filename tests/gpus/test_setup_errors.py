@@ -98,7 +98,8 @@ def broken_nccl(small_gpus, tmp_path, monkeypatch):
 
 TEMPORARY_WORKERS = {
     "while measuring the link": "--pattern auto",
-    "in a trial of": "--pattern pipeline -o trial=always",
+    # With a choice of schedules, the measured step would decide whether the link is measured first.
+    "in a trial of": "--pattern pipeline -o trial=always -o schedule=1f1b",
     "during the equivalence check": "--check-equivalence 2",
 }
 
