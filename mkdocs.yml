@@ -4,11 +4,6 @@ site_description: Distributed training for PyTorch
 use_directory_urls: false # so that the pages also open as files
 exclude_docs: |
   /tools/
-# Messages of earlier releases name these pages, which only link to their topics. The search leaves them out too.
-not_in_nav: |
-  /out_of_memory.md
-  /peers.md
-  /torchrun.md
 hooks: [docs/tools/site_hooks.py]
 
 validation:

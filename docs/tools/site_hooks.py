@@ -63,8 +63,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
     while pending:
         file, path = pending.pop()
         file.content_string, targets = relink(path)
-        if path.parent == DOCS and file.inclusion is InclusionLevel.NOT_IN_NAV:
-            file.content_string = UNSEARCHED + file.content_string
         for target in targets:
             uri = site_path(target).as_posix()
             if uri not in files.src_uris:

@@ -6,7 +6,6 @@ import importlib
 import sys
 from typing import TYPE_CHECKING, Any
 
-from weft import moved as _moved
 from weft.version import __version__ as __version__
 
 if TYPE_CHECKING:
@@ -112,8 +111,6 @@ _HOMES = {
 
 __all__ = ["__version__", *_HOMES]
 
-_moved.install()
-
 
 def _require_linux() -> None:
     """Raise ConfigError on other systems, before an import such as ``fcntl`` fails with a less helpful error."""
@@ -128,8 +125,6 @@ def _require_linux() -> None:
 
 
 def __getattr__(name: str) -> Any:
-    if name in _moved.MODULES:
-        return importlib.import_module(f"weft.{name}")
     if name not in _HOMES:
         raise AttributeError(f"module 'weft' has no attribute {name!r}")
     if _HOMES[name] not in ("weft.errors", "weft.task"):  # tasks and errors are usable on any platform

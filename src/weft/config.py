@@ -8,7 +8,6 @@ from typing import Any
 import msgspec
 
 from weft.cost import LinkSpeed
-from weft.moved import forward_names
 from weft.utils.arithmetic import ceil_div
 from weft.utils.urls import is_url
 
@@ -395,6 +394,3 @@ def part_of(rank: int) -> str:
 
 
 COMMON_PART = part_of(0)  # holds the state that is identical on all workers
-
-
-__getattr__ = forward_names(__name__)

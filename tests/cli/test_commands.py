@@ -116,12 +116,12 @@ def test_suggest(run_dir: Path) -> None:
 
 
 def test_report(run_dir: Path, tmp_path: Path) -> None:
-    assert output_of("report", run_dir, "--out", tmp_path / "page.html") == f"{tmp_path / 'page.html'}\n"
+    assert output_of("report", run_dir, "--output", tmp_path / "page.html") == f"{tmp_path / 'page.html'}\n"
     assert "Completed all 6 steps" in (tmp_path / "page.html").read_text()
 
 
 def test_trace(run_dir: Path, tmp_path: Path) -> None:
-    output_of("trace", run_dir, "--out", tmp_path / "trace.json")
+    output_of("trace", run_dir, "--output", tmp_path / "trace.json")
     for path in (run_dir / "trace.json", tmp_path / "trace.json"):
         events = json.loads(path.read_text())["traceEvents"]
         forward = [(event["pid"], event["args"]["step"]) for event in events if event["name"] == "forward"]

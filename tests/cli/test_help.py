@@ -14,7 +14,7 @@ from weft.cli import app
 from weft.cli.arguments import UsageError
 from weft.cli.command_classes import COMMAND_SECTIONS, OPTION_SECTIONS, Command
 
-HIDDEN = {"--out", "--timeout", "--nproc_per_node", "--max_restarts", "--torchrun", "--standalone"}
+HIDDEN = {"--nproc_per_node", "--max_restarts", "--torchrun", "--standalone"}
 
 
 @pytest.fixture(scope="module")
@@ -87,19 +87,6 @@ def test_short_flags_mean_the_same_in_every_command(commands):
     for name, command in commands.items():
         for param in command.params:
             assert [flag for flag in param.opts if re.fullmatch("-.", flag)] == short.get(param.name, "").split(), name
-
-
-@pytest.mark.parametrize(
-    ("lines", "flags"),
-    [
-        (["report run {}", "trace run {}", "export run {}"], ["--output", "--out"]),
-        (["run x {}", "launch {} x.py", "doctor {}", "serve x --roster r --key k {}"], ["--deadline", "--timeout"]),
-    ],
-)
-def test_former_names_still_work(root, lines, flags):
-    for line in lines:
-        new, former = (parse(root, line.format(f"{flag}=7")) for flag in flags)
-        assert new == former != parse(root, line.format(""))
 
 
 def test_scripts_keep_their_own_help_and_aliases(root, output_of):

@@ -78,7 +78,7 @@ def test_preflight_measures_free_gpu_memory_and_reports_oom(tmp_path, monkeypatc
     monkeypatch.setenv("SIMULATED_GPU_BYTES", str(8 * MB))
     config = make_config(Wide(4096), "allreduce", "local", {}, {}, 2, 1, partition="shuffle", steps=1)
     with open_cluster(config) as session:
-        assert prepare(config, session, SilentObserver(), None).facts.gpu_memory_left == 8 * MB
+        assert prepare(config, session, SilentObserver(), None).facts.machines.gpu_memory_left == 8 * MB
     with pytest.raises(ConfigError, match="The preflight ran out of GPU memory"):
         weft.run(Wide(MB), steps=1, batch=2, run_dir=tmp_path / "run")
 
@@ -116,8 +116,8 @@ def test_overlapped_rounds_are_measured_and_shown_on_the_link_that_they_take():
         prepared = prepare(config, session, SilentObserver(), None)
     assert {link.group: link.transport for link in prepared.links} == {"world": "nccl", "rounds": "tcp"}
     assert [(link.group, link.transport) for link in prepared.plan.links] == [("rounds", "tcp")]
-    tcp = prepared.facts.link_speeds["rounds"]
-    assert tcp != prepared.facts.speed
+    tcp = prepared.facts.machines.named_links["rounds"]
+    assert tcp != prepared.facts.machines.link
     assert f"at {8e-6 * tcp.bytes_per_s:.1f} Mbit/s" in prepared.plan.choices["every"]
 
 
@@ -129,7 +129,7 @@ def test_compress_auto_picks_a_codec_only_for_a_slow_link_even_if_codecs_took_no
     request = MeasureRequest(config=config, machines=facts.machines, facts=facts, transport="nccl", codecs=[])
     ways = [measure_codec(codec, request, SoloLink(), torch.device("cpu"), 1.0) for codec in ("none", "bf16", "int8")]
     plain, *codecs = (replace(way, encode_s=0.0, decode_s=0.0) for way in ways)
-    choice = choose(plain, codecs, LinkSpeed(50e-6, gigabytes_per_s * 1e9), 80 * MB, facts.step_s)
+    choice = choose(plain, codecs, LinkSpeed(50e-6, gigabytes_per_s * 1e9), 80 * MB, facts.profile.step_s)
     assert (choice.compress != "none") == is_compressed
 
 
@@ -200,7 +200,7 @@ def test_preflight_distinguishes_gradient_errors_from_tf32_rounding(error, own_p
     )
     config = make_config(task := Convolution(error), "allreduce", "local", {}, {}, 46, 2, partition="shuffle", steps=2)
     facts = preflight(PreflightRequest(task, weft.AllReduce(), config))
-    assert bool(facts.warnings) == bool(error)
+    assert bool(facts.findings.warnings) == bool(error)
     assert {size for size, may_round in seen if may_round} <= {1, 2, 4, 23}, (
         "only the trial steps, which compare nothing"
     )

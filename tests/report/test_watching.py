@@ -84,7 +84,7 @@ def test_only_the_page_is_served(server, folder):
 def test_rejections(server, folder):
     for arguments, message in [
         (["--watch", "--port", str(server.server_port)], "Choose another --port"),
-        (["--watch", "--out", "page.html"], "writes no file"),
+        (["--watch", "--output", "page.html"], "writes no file"),
         (["--watch", folder.path.as_uri()], "needs a local run"),
         (["--output", "."], "Choose another --output"),
         (["--port", "0"], "without --watch"),

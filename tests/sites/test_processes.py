@@ -153,7 +153,7 @@ def test_bad_input_is_explained_and_the_other_sites_continue(parties):
     tls.make_key(root / "north" / "unknown.key", "north")
     with mock.patch.object(tls, "YEARS", -0.001):
         parties.make_key("west")
-    parties.serve("--quorum", "1", "--timeout", "10")
+    parties.serve("--quorum", "1", "--deadline", "10")
     parties.wait_for("server", "listening")
     (root / "roster" / "south.pub").unlink()
 

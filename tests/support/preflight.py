@@ -16,7 +16,7 @@ def facts_of(task, pattern=None, workers=2, batch=24, is_checked=False, **settin
     pattern = pattern or weft.AllReduce()
     config = make_config(task, pattern, "local", {}, {}, batch, workers, partition="shuffle", **settings)
     facts = preflight(PreflightRequest(task, pattern, config, is_checked=is_checked))
-    for text in facts.warnings:
+    for text in facts.findings.warnings:
         checked_warning(text)
     return facts
 

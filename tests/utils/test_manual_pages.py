@@ -48,17 +48,3 @@ def test_every_page_that_the_source_names_exists():
     named = {(page, path) for path in (ROOT / "src").rglob("*.py") for page in pages_in(path.read_text())}
     assert len(named) > 50
     assert [(page, path) for page, path in named if not (ROOT / "docs" / f"{page}.md").is_file()] == []
-
-
-#: The pages that the messages and the help of the releases up to 0.7.0 name. Stored runs contain such messages too.
-RELEASED_PAGES = """
-    add_a_pattern allreduce attach auto bad_steps benchmarks best_and_early buckets choosing cluster compression
-    data embeddings equivalence faults federated flower getting_started gossip gpus job_restarts lengths loaders
-    local_sgd memory metrics mixed_precision options out_of_memory parameter_server peers pipeline pretrained
-    privacy recipes resume runs samplers script_recovery scripts sharded sites streams torchrun trackers
-    trained_model troubleshooting tuning verification
-"""
-
-
-def test_every_page_that_a_release_names_exists():
-    assert [page for page in RELEASED_PAGES.split() if not (ROOT / "docs" / f"{page}.md").is_file()] == []

@@ -91,8 +91,6 @@ class Combine:
         """
         return (self.f or (members - 1) // 2) if self.robust else 0
 
-    bears = max_byzantine  # the name in earlier releases
-
     def least_without(self, known: int) -> int:
         """Return the minimum number of updates needed after ``known`` Byzantine participants were excluded."""
         f = max(0, self.f - known)

@@ -1,4 +1,4 @@
-"""The base classes of all commands, which group the help, accept former option names and explain unknown options."""
+"""The base classes of all commands, which group the help and explain unknown options."""
 
 from __future__ import annotations
 
@@ -36,9 +36,6 @@ OPTION_SECTIONS = {
 }
 MAX_UNGROUPED = 10
 
-#: The former name of each renamed option. A command that declares either name accepts both, and shows the new one.
-FORMER_NAMES = {"--output": "--out", "--deadline": "--timeout"}
-
 
 class Group(TyperGroup):
     def sections(self) -> dict[str, list[Any]]:
@@ -53,13 +50,6 @@ class Group(TyperGroup):
 
 
 class Command(TyperCommand):
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        for param in self.params:
-            for names in FORMER_NAMES.items():
-                if param.opts[0] in names:
-                    param.opts = list(dict.fromkeys([*names, *param.opts]))
-
     def format_options(self, ctx: Any, formatter: Any) -> None:
         arguments = [param for param in self.params if param.param_type_name == "argument"]
         for title, params in {"Arguments": arguments, **option_sections(self.get_params(ctx))}.items():
@@ -83,13 +73,13 @@ class Command(TyperCommand):
 def option_sections(params: list[Any]) -> dict[str, list[Any]]:
     """Return copies of the visible options by the title of their section.
 
-    The copies lack the hidden aliases, which are former names and torchrun's spellings with underscores.
+    The copies lack the hidden aliases, which are torchrun's spellings with underscores.
     """
     required = []
     optional = {}
     for param in map(copy.copy, params):
         if param.param_type_name == "option" and not param.hidden:
-            param.opts = [flag for flag in param.opts if flag not in FORMER_NAMES.values() and "_" not in flag]
+            param.opts = [flag for flag in param.opts if "_" not in flag]
             if param.required:
                 required.append(param)
             else:

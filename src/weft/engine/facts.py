@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, Literal, Self, cast
+from typing import Any, Literal, Self, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +18,6 @@ from weft.cost import StepCost
 from weft.data.length_groups import Limits
 from weft.data.shards import Index
 from weft.engine.machines import Machines
-from weft.moved import former_fact, forward_names
 from weft.utils.run_origin import DivisionFacts, ProbeResults, Sample
 from weft.utils.run_record import RunRecord
 
@@ -362,7 +361,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     """Everything that is known about a run before any worker starts.
 
     Only a preflight provides all parts. The model of a training script is described without one, and leaves the other
-    parts empty. Each field of a part can also be read directly, as in ``facts.params``.
+    parts empty.
     """
 
     model: ModelFacts
@@ -377,11 +376,6 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     grouping: GroupingFacts | None = None
     loading: LoadingFacts = LoadingFacts()
     family: Mapping[str, Any] = {}  # the encoded ``FamilyFacts``, by class name
-
-    if not TYPE_CHECKING:  # Weft's own code must name the part
-
-        def __getattr__(self, name: str) -> Any:
-            return former_fact(self, name)
 
     @cached_property
     def _decoded_family(self) -> dict[type, FamilyFacts]:
@@ -444,6 +438,3 @@ class FamilyFacts(msgspec.Struct, frozen=True, kw_only=True):
         if cls not in decoded:
             decoded[cls] = msgspec.convert(facts.family.get(cls.__name__, {}), cls, strict=False)
         return cast(Self, decoded[cls])
-
-
-__getattr__ = forward_names(__name__)

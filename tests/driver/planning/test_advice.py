@@ -121,7 +121,7 @@ def test_measured_step_cost_reaches_the_plan(light_bytes: int, monkeypatch: pyte
     monkeypatch.setattr(step_cost, "LIGHT_BYTES", light_bytes)
     monkeypatch.setattr("weft.engine.preflight.phases.training.usable_cores", lambda: 2)
     facts = preflight(PreflightRequest(task, AllReduce(), config))
-    assert facts.step_cost == pytest.approx(HALF_FIXED)
+    assert facts.profile.step_cost == pytest.approx(HALF_FIXED)
     plan = make_plan(config, facts, AllReduce(), [LinkSpec("shm", 4, 60.0)], 5000, Saving(), "auto")
     assert plan.advice.endswith("use --workers 2.")
 
@@ -129,6 +129,6 @@ def test_measured_step_cost_reaches_the_plan(light_bytes: int, monkeypatch: pyte
 def test_short_runs_and_tasks_that_refuse_a_global_batch_are_not_timed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(timing, "BUDGET_S", math.inf)  # a slow machine would extrapolate to the global batch
     task = Clocked()
-    assert preflight(PreflightRequest(task, AllReduce(), config_of(steps=49))).step_cost is None
+    assert preflight(PreflightRequest(task, AllReduce(), config_of(steps=49))).profile.step_cost is None
     task.most = 63
-    assert preflight(PreflightRequest(task, AllReduce(), config_of())).step_cost is None
+    assert preflight(PreflightRequest(task, AllReduce(), config_of())).profile.step_cost is None

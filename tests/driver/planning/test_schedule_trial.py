@@ -30,6 +30,7 @@ from weft.errors import ConfigError, Incompatible, MemberFailed
 from weft.events import Event
 from weft.job.measurements import remaining_candidates
 from weft.patterns.model_parallel.layout import MeshLayout
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule_choice import (
     MAX_CANDIDATES,
     MAX_SLOWDOWN,
@@ -155,7 +156,7 @@ def test_schedules_that_do_not_fit_are_not_tried() -> None:
 def test_equivalent_schedules_are_tried_once() -> None:
     """With one micro-batch, one stage per worker and an unsplit backward pass, gpipe equals 1f1b."""
     facts = facts_of(microbatches=1)
-    facts = changed(facts, pipeline=msgspec.structs.replace(facts.pipeline, unsplit="as it is"))
+    facts = changed(facts, pipeline=msgspec.structs.replace(PipelineFacts.of(facts), unsplit="as it is"))
     found = Pipeline(stages_per_worker=1).placement.candidates(facts, 2)
     assert [one.schedule for one in found] == ["1f1b"]
 

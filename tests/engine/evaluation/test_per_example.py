@@ -18,6 +18,7 @@ from weft.engine.evaluation import per_example
 from weft.engine.evaluation.metrics import MetricTotals
 from weft.engine.metric_goals import PER_EXAMPLE
 from weft.errors import Incompatible
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 
 pytestmark = pytest.mark.full
 
@@ -136,7 +137,7 @@ def test_metrics_equal_those_of_the_whole_set(name, warm, tmp_path):
 
 
 def test_a_pipeline_evaluates_in_stages():
-    assert not facts_of(Ranked(), weft.Pipeline()).pipeline.why_not_staged
+    assert not PipelineFacts.of(facts_of(Ranked(), weft.Pipeline())).why_not_staged
 
 
 class Counting(Base):
@@ -223,8 +224,8 @@ class SkipsTheTrial(Base):
 @pytest.mark.parametrize(("task", "metric"), [(SortedByClass, "auc"), (SkipsTheTrial, "mean")])
 def test_a_summary_that_fails_for_a_few_examples_is_accepted(task, metric):
     facts = facts_of(task())
-    assert metric in facts.metric_goals
-    assert not facts.warnings
+    assert metric in facts.task.metric_goals
+    assert not facts.findings.warnings
 
 
 def test_an_error_of_the_loss_in_eval_mode_names_the_declaration(tmp_path):
@@ -249,7 +250,7 @@ class LateState(Base):
 def test_the_final_validation_is_tried_before_training():
     with pytest.raises(weft.TaskError, match=r"IndexError.*progress.step == progress.total_steps \(12\)"):
         facts_of(Table(), steps=12)
-    assert any("final validation" in text for text in facts_of(LateState(), steps=12).warnings)
+    assert any("final validation" in text for text in facts_of(LateState(), steps=12).findings.warnings)
 
 
 def test_a_private_run_rejects_values_per_example():
@@ -309,7 +310,7 @@ def test_trials_of_the_last_step_leave_its_files_alone(tmp_path):
                 torch.save(model.state_dict(), file)
             return super().loss(model, batch)
 
-    assert not facts_of(Saving(), steps=9).warnings
+    assert not facts_of(Saving(), steps=9).findings.warnings
     assert file.read_bytes() == b"trained"
 
 

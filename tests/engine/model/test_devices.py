@@ -168,7 +168,7 @@ def test_torchrun_workers_detect_whether_they_share_a_gpu(
             driver_facts.learn_facts(session, SimpleNamespace(), Job(config=config))  # type: ignore[arg-type]
         return
     _, found = driver_facts.learn_facts(session, SimpleNamespace(), Job(config=config))  # type: ignore[arg-type]
-    assert found.device == ("cuda" if apart else "cpu")
+    assert found.machines.device == ("cuda" if apart else "cpu")
 
 
 class OnOneGpu(Regression):

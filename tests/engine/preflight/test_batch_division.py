@@ -53,5 +53,5 @@ def test_small_microbatches_of_a_slow_model_show_the_same_mistakes(monkeypatch, 
     monkeypatch.setattr(training, "reuse_memory_between_steps", lambda *_: None)
     threads = torch.get_num_threads()
     facts = facts_of(getattr(losses, name)(), weft.AllReduce(accumulate=accumulate))
-    assert bool(facts.about_loss) == (name in MISTAKEN.split())
+    assert bool(facts.findings.about_loss) == (name in MISTAKEN.split())
     assert torch.get_num_threads() == threads

@@ -11,6 +11,7 @@ from torch.utils.data import Dataset
 import weft
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.pipeline import stage_profiler
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 
 
 class Separable(Regression):
@@ -65,7 +66,7 @@ def few_passes(monkeypatch):
 )
 @pytest.mark.usefixtures("split_finely")
 def test_the_default_number_of_microbatches(task, microbatches, is_checked):
-    assert facts_of(task, weft.Pipeline(), is_checked=is_checked).pipeline.microbatches == microbatches
+    assert PipelineFacts.of(facts_of(task, weft.Pipeline(), is_checked=is_checked)).microbatches == microbatches
 
 
 @pytest.mark.full
@@ -83,7 +84,7 @@ def test_the_default_number_of_microbatches(task, microbatches, is_checked):
     ],
 )
 def test_the_warning_names_the_options_that_divide_the_batch(pattern, workers, remedy):
-    warnings = facts_of(Contrastive(), pattern, workers).warnings
+    warnings = facts_of(Contrastive(), pattern, workers).findings.warnings
     assert [remedy in text for text in warnings] == [True] * bool(remedy)
 
 

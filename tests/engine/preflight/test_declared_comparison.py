@@ -14,6 +14,7 @@ import weft
 from weft.driver.planning.fitting.situation import why_coupled
 from weft.errors import Incompatible, TaskError
 from weft.finished_run.difference import final_parameters
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 
 
 class Cox(Regression):
@@ -170,7 +171,7 @@ class Undetectable(Cox):
 @pytest.mark.usefixtures("split_finely")
 def test_the_declaration_outranks_a_check_that_passes():
     facts = facts_of(Undetectable(), weft.Pipeline())
-    assert facts.pipeline.microbatches == 1
+    assert PipelineFacts.of(facts).microbatches == 1
     assert not facts.findings.is_divisible
     assert facts.findings.needs_fixed_validation
 

@@ -156,7 +156,7 @@ class ViewsFromCollate(Regression):
 )
 @pytest.mark.parametrize("seed", range(3))
 def test_a_mistake_is_found_and_named(task, said, seed):
-    assert said in facts_of(task(), batch=64, steps=10, seed=seed).about_loss
+    assert said in facts_of(task(), batch=64, steps=10, seed=seed).findings.about_loss
 
 
 class RandomBlock(nn.Linear):
@@ -194,7 +194,7 @@ class Buckets(Recipe):
 @pytest.mark.parametrize("task", [Paired, OwnDropout, Buckets])
 def test_a_correct_task_passes(task):
     facts = facts_of(task())
-    assert facts.is_divisible, (facts.about_loss, facts.unchecked)
+    assert facts.findings.is_divisible, (facts.findings.about_loss, facts.findings.unchecked)
     assert not facts.loading.why_in_worker
 
 
@@ -225,8 +225,8 @@ class AdjacentGroups(Regression):
 
 
 def test_a_samplers_groups_are_flagged_only_if_the_run_cuts_them():
-    assert "smaller parts" in facts_of(AdjacentGroups(), workers=2).unchecked["divided_batch"]
-    assert facts_of(AdjacentGroups(), workers=3).about_loss
+    assert "smaller parts" in facts_of(AdjacentGroups(), workers=2).findings.unchecked["divided_batch"]
+    assert facts_of(AdjacentGroups(), workers=3).findings.about_loss
 
 
 class Zero(Regression):
@@ -253,7 +253,9 @@ def test_the_result_says_why_it_cannot_tell(tmp_path, task, reason):
 
 def test_an_error_in_any_check_is_recorded(monkeypatch):
     monkeypatch.setattr(checks.MetricSums, "run", lambda *_: 1 / 0)
-    assert facts_of(Regression()).unchecked == {"metric_sums": "The check raised ZeroDivisionError (division by zero)."}
+    assert facts_of(Regression()).findings.unchecked == {
+        "metric_sums": "The check raised ZeroDivisionError (division by zero)."
+    }
 
 
 class HeavyTailed(Regression):
@@ -268,7 +270,7 @@ class SometimesNoisy(Regression):
 
 @pytest.mark.parametrize("task", [losses.Noisy, HeavyTailed, SometimesNoisy])
 def test_noise_raises_no_alarm(task):
-    assert not any(facts_of(task(), seed=seed).about_loss for seed in range(30))
+    assert not any(facts_of(task(), seed=seed).findings.about_loss for seed in range(30))
 
 
 @pytest.fixture
@@ -305,7 +307,7 @@ def test_the_check_and_the_search_for_a_cause_respect_micro_tokens(batches, toke
 def test_a_full_host_gets_no_backward_pass_of_two_examples(batches, monkeypatch):
     monkeypatch.setattr(check, "LIGHT_BYTES", 0)
     monkeypatch.setattr(check, "memory_left", lambda: 1)
-    assert SUM in facts_of(losses.Summed(), batch=2).about_loss
+    assert SUM in facts_of(losses.Summed(), batch=2).findings.about_loss
     assert not any(backward for _, backward in batches)
 
 
@@ -323,7 +325,7 @@ def test_single_examples_of_a_large_model_are_compared_with_their_pair(batches, 
     monkeypatch.setattr(check, "LIGHT_BYTES", 0)
     assert "divided_batch" not in facts_of(Layers(), pattern, batch=batch).findings.unchecked
     assert [len(examples[0]) for examples, backward in batches if backward] == [1, 1, 2]
-    assert "gradient" in facts_of(Normalized(), pattern, batch=batch).about_loss
+    assert "gradient" in facts_of(Normalized(), pattern, batch=batch).findings.about_loss
 
 
 @pytest.mark.parametrize(("draw", "passes"), [(lambda: torch.rand(()), 7), (random.random, 8), (np.random.randn, 8)])
@@ -339,7 +341,7 @@ def test_a_random_layer_is_found_once_for_both_batches_of_a_sampler(batches, dra
         def train_sampler(self, dataset):
             return torch.utils.data.SequentialSampler(dataset)
 
-    assert facts_of(Sampled()).is_divisible
+    assert facts_of(Sampled()).findings.is_divisible
     assert sum(backward for _, backward in batches) == passes
 
 
@@ -354,5 +356,5 @@ def test_a_loss_whose_terms_cancel_is_neither_blamed_nor_repeated(is_random):
             return -((scores - scores.detach()).exp() * advantages).mean()
 
     facts = facts_of(Policy())
-    assert not facts.warnings
-    assert len(facts.pass_seconds["divided_batch"]) < 30
+    assert not facts.findings.warnings
+    assert len(facts.profile.pass_seconds["divided_batch"]) < 30

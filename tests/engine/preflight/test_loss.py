@@ -78,7 +78,7 @@ def told(task: weft.Task, dtype: str = "float32", examples: int | None = None, *
     if examples is not None:
         train, test = task.data()
         task.data = lambda: (Subset(train, range(examples)), test)
-    return facts_of(task, batch=examples or 24, dtype=dtype, **settings).about_loss
+    return facts_of(task, batch=examples or 24, dtype=dtype, **settings).findings.about_loss
 
 
 @pytest.mark.parametrize(
@@ -101,7 +101,7 @@ class Adapted(Regression):
 @pytest.mark.parametrize("task", [Regression, Autocast, Augmented, Counted, Adapted])
 def test_no_warning_if_gradients_can_be_averaged(task):
     facts = facts_of(task())
-    assert facts.is_divisible, (facts.about_loss, facts.unchecked)
+    assert facts.findings.is_divisible, (facts.findings.about_loss, facts.findings.unchecked)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from weft.engine.preflight import step_cost
 from weft.engine.preflight.phases import training
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
-from weft.patterns.model_parallel.planning.facts import ShardingFacts
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, ShardingFacts
 from weft.patterns.model_parallel.preflight import learn as split_preflight
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("small_heap")]
@@ -111,13 +111,14 @@ def test_the_checks_cost_a_few_steps_of_one_worker(pattern, first, others, per_w
     work.clear()
     found = facts_of(Counted(work.append), pattern, workers, is_checked=True, is_timed=False)
     assert sum(work) / PER_WORKER <= others
-    assert (found.first_loss, found.loss_examples) == (expected.first_loss, expected.loss_examples)
+    assert found.profile.first_loss == expected.profile.first_loss
+    assert found.profile.loss_examples == expected.profile.loss_examples
 
 
 def test_the_time_of_a_slow_step_is_extrapolated(work):
     facts = facts_of(Counted(work.append), weft.Sharded(), 4)
-    assert facts.step_s == pytest.approx(PER_WORKER * EXAMPLE_S)
-    assert facts.step_cost.example_s == pytest.approx(EXAMPLE_S)
+    assert facts.profile.step_s == pytest.approx(PER_WORKER * EXAMPLE_S)
+    assert facts.profile.step_cost.example_s == pytest.approx(EXAMPLE_S)
 
 
 class Ragged(Counted):
@@ -153,9 +154,9 @@ def test_a_few_examples_give_the_sizes_of_a_whole_batch(task, pattern, monkeypat
     monkeypatch.setattr(training, "trial_examples", lambda request, plan: plan.microbatch)
     monkeypatch.setattr(split_preflight, "few_examples", lambda trial: trial.microbatch)
     expected = facts_of(task(), pattern, 4)
-    assert found.activation_bytes == expected.activation_bytes
-    assert found.pipeline.microbatches == expected.pipeline.microbatches
-    assert found.pipeline.invalid == expected.pipeline.invalid
+    assert found.profile.activation_bytes == expected.profile.activation_bytes
+    assert PipelineFacts.of(found).microbatches == PipelineFacts.of(expected).microbatches
+    assert PipelineFacts.of(found).invalid == PipelineFacts.of(expected).invalid
 
 
 class NeedsPairs(Counted):
@@ -166,7 +167,7 @@ class NeedsPairs(Counted):
 
 
 def test_a_loss_without_a_gradient_on_a_few_examples_is_tried_on_more():
-    assert facts_of(NeedsPairs(), weft.Pipeline(microbatches=1), 2).loss_examples == 2 * PER_WORKER
+    assert facts_of(NeedsPairs(), weft.Pipeline(microbatches=1), 2).profile.loss_examples == 2 * PER_WORKER
 
 
 class RareBranch(Counted):

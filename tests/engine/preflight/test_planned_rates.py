@@ -68,13 +68,13 @@ def dry_run(make, steps):
 )
 def test_description_and_warning(make, steps, text, warning):
     facts = facts_of(Scheduled(make), steps=steps)
-    assert text in facts.learning_rate
-    assert len(facts.warnings) == bool(warning)
-    assert all(warning in each and "weft.PerEpoch" in each for each in facts.warnings)
+    assert text in facts.task.learning_rate
+    assert len(facts.findings.warnings) == bool(warning)
+    assert all(warning in each and "weft.PerEpoch" in each for each in facts.findings.warnings)
 
 
 def test_a_scheduler_that_ends_too_early_is_reported():
-    (warning,) = facts_of(Scheduled(lambda o, n: lr.OneCycleLR(o, 0.1, 80)), steps=90).warnings
+    (warning,) = facts_of(Scheduled(lambda o, n: lr.OneCycleLR(o, 0.1, 80)), steps=90).findings.warnings
     assert "OneCycleLR failed after step 81 of 90" in warning
 
 

@@ -18,6 +18,7 @@ from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import Incompatible
+from weft.patterns.federated.facts import FederatedFacts
 
 pytestmark = pytest.mark.full
 
@@ -126,7 +127,7 @@ class RarelyMixed(Mixed):
 
 def method_of(task, seed=0):
     config = Config(task=TaskRef(name="task"), pattern="federated", workers=1, batch=32, steps=2, seed=seed)
-    return preflight(PreflightRequest(task, PATTERN, config)).federated.per_example_method
+    return FederatedFacts.of(preflight(PreflightRequest(task, PATTERN, config))).per_example_method
 
 
 def train(task, folder):

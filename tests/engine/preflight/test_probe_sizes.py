@@ -17,6 +17,7 @@ from weft.driver.request import make_config
 from weft.engine.preflight import step_cost, trial_optimizer
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
+from weft.patterns.model_parallel.planning.facts import TensorFacts
 
 
 def facts_of(task, pattern, batch=32):
@@ -63,7 +64,7 @@ def test_probes_use_microbatches_and_autocast(pattern, monkeypatch):
             return {"mean": (model(batch[0].bfloat16()).double().sum(), len(batch[0]))}
 
     task = NeedsAutocast()
-    assert facts_of(task, pattern).about_loss == ""
+    assert facts_of(task, pattern).findings.about_loss == ""
     assert max(forward) <= 8  # a validation batch
     assert set(backward) <= {(1, False), (2, False)}
     assert "loss" not in vars(task)
@@ -74,8 +75,8 @@ def test_measurements_in_parts_equal_those_of_a_whole_step(monkeypatch):
     whole = facts_of(Blocks(), weft.Tensor())
     monkeypatch.setattr(trial_optimizer, "PART_BYTES", 100)
     parts = facts_of(Blocks(), weft.Tensor(accumulate=8))
-    assert parts.activation_bytes == whole.activation_bytes
-    assert parts.tensor.all_reduce_bytes == whole.tensor.all_reduce_bytes
+    assert parts.profile.activation_bytes == whole.profile.activation_bytes
+    assert TensorFacts.of(parts).all_reduce_bytes == TensorFacts.of(whole).all_reduce_bytes
     assert parts.optimizer.state_bytes == sum(2 * p.nbytes + 4 for p in Blocks().model().parameters())
 
 
@@ -84,7 +85,7 @@ def test_batch_norm_gets_two_examples():
         def model(self):
             return nn.Sequential(nn.BatchNorm1d(6), nn.Linear(6, 1))
 
-    assert facts_of(Normed(), weft.AllReduce(accumulate=16)).least_examples == 2
+    assert facts_of(Normed(), weft.AllReduce(accumulate=16)).findings.least_examples == 2
 
 
 def test_a_slow_machine_skips_no_check(monkeypatch):
@@ -106,8 +107,8 @@ def test_a_slow_machine_skips_no_check(monkeypatch):
         for clock in ("perf_counter", "monotonic"):
             patch.setattr(time, clock, itertools.count(step=100.0).__next__)
         facts = facts_of(RareWeight(), weft.AllReduce())
-    assert "Define num_examples" in facts.about_loss
-    assert len(facts.samples) == 16
+    assert "Define num_examples" in facts.findings.about_loss
+    assert len(facts.data.samples) == 16
 
 
 class LanguageModel(weft.Task):
@@ -150,7 +151,7 @@ class LanguageModel(weft.Task):
 )
 def test_the_warning_names_the_cause(options, expected, dtype, accumulate):
     task = LanguageModel(dtype=dtype, **options)
-    warning = facts_of(task, weft.AllReduce(accumulate=accumulate), batch=8).about_loss
+    warning = facts_of(task, weft.AllReduce(accumulate=accumulate), batch=8).findings.about_loss
     assert expected in warning
     assert bool(warning) == bool(expected)
 
@@ -160,5 +161,5 @@ def test_the_warning_names_the_cause(options, expected, dtype, accumulate):
 def test_a_declared_router_loss_hides_no_wrong_weight(masked):
     task = LanguageModel("mixtral", "float32", aux=True, masked=masked)
     task.loss_compares_examples = True
-    warnings = facts_of(task, weft.AllReduce(), batch=8).warnings
+    warnings = facts_of(task, weft.AllReduce(), batch=8).findings.warnings
     assert ["is a mean, but not over examples" in text for text in warnings] == [True] * masked

@@ -57,15 +57,15 @@ class Ranked(Scans):
 def test_no_validation_batch_exceeds_eval_batch(task, eval_batch):
     task.eval_batch = eval_batch
     facts = facts_of(task, batch=8, eval_batch=eval_batch)
-    assert (facts.warnings, facts.loading.why_in_worker) == ([], "")
-    assert "AssertionError" not in str(facts.unchecked)
+    assert (facts.findings.warnings, facts.loading.why_in_worker) == ([], "")
+    assert "AssertionError" not in str(facts.findings.unchecked)
 
 
 @pytest.mark.parametrize(("pattern", "batch"), [(weft.AllReduce(), 2), (weft.AllReduce(accumulate=2), 4)])
 def test_single_training_examples_need_not_fit_together(pattern, batch):
     facts = facts_of(Scans(crops=False), pattern, batch=batch, eval_batch=1)
-    assert facts.unchecked == {"divided_batch": "The examples do not fit into one batch."}
-    assert (facts.warnings, facts.loading.why_in_worker) == ([], "")
+    assert facts.findings.unchecked == {"divided_batch": "The examples do not fit into one batch."}
+    assert (facts.findings.warnings, facts.loading.why_in_worker) == ([], "")
 
 
 class Noisy(list):
@@ -114,16 +114,16 @@ class Masked(weft.Task):
 )
 def test_random_loading_neither_blames_nor_hides_a_metric(randomness, averages):
     facts = facts_of(Masked(randomness, averages), batch=16)
-    assert any("Return quantities that add up" in text for text in facts.warnings) == averages
-    assert "metric_sums" not in facts.unchecked
+    assert any("Return quantities that add up" in text for text in facts.findings.warnings) == averages
+    assert "metric_sums" not in facts.findings.unchecked
 
 
 def test_a_random_batch_without_rows_is_not_compared():
     facts = facts_of(Masked("no rows"), batch=16)
-    assert not facts.warnings
-    assert "random" in facts.unchecked["metric_sums"]
+    assert not facts.findings.warnings
+    assert "random" in facts.findings.unchecked["metric_sums"]
 
 
 def test_each_pass_is_recorded_under_its_check():
-    seconds = facts_of(Scans(), batch=16, eval_batch=1).pass_seconds
+    seconds = facts_of(Scans(), batch=16, eval_batch=1).profile.pass_seconds
     assert (len(seconds["trial_step"]), len(seconds["divided_batch"])) == (1, 6)

@@ -41,5 +41,5 @@ def test_the_preflight_reports_both_kinds():
         def summarize(self, totals): ...
 
     facts = facts_of(Mine(), weft.Sharded())
-    assert any("Mine.picture is not called" in note for note in facts.about_data)
-    assert any("Mine.summarize" in text for text in facts.warnings)
+    assert any("Mine.picture is not called" in note for note in facts.findings.about_data)
+    assert any("Mine.summarize" in text for text in facts.findings.warnings)

@@ -103,6 +103,6 @@ class Regression(Cox):
 @pytest.mark.parametrize(("workers", "is_checked"), [(1, False), (2, True)])
 def test_a_run_that_skips_the_check_of_a_divided_batch_decides_without_a_warning(workers, is_checked):
     coupled = facts_of(Cox(), workers=workers, is_checked=is_checked)
-    assert (coupled.needs_fixed_validation, coupled.warnings) == (True, [])
-    assert "Validation uses batches of 24 consecutive examples" in coupled.about_data[-1]
-    assert facts_of(Regression(), workers=workers, is_checked=is_checked).needs_fixed_validation is False
+    assert (coupled.findings.needs_fixed_validation, coupled.findings.warnings) == (True, [])
+    assert "Validation uses batches of 24 consecutive examples" in coupled.findings.about_data[-1]
+    assert facts_of(Regression(), workers=workers, is_checked=is_checked).findings.needs_fixed_validation is False

@@ -18,6 +18,7 @@ from weft.config import PipelineChoice
 from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
 from weft.patterns.model_parallel.layout import MeshLayout
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule_choice import PipelineOptions, PipelinePlanner
 from weft.testing import kill
 
@@ -447,7 +448,7 @@ def test_a_path_that_no_stage_can_follow_names_the_module_and_the_remedy(tmp_pat
 @pytest.mark.full
 def test_no_stage_ends_in_a_tower_that_some_batches_skip():
     facts = facts_of(Multimodal(first, "11111111 00000000"), stages("1f1b"), batch=BATCH)
-    pipeline = facts.pipeline
+    pipeline = PipelineFacts.of(facts)
     assert [pipeline.items[k].name for k in pipeline.optional] == ["tower.layers.0.0", "tower.layers.1.0"]
 
     def first_stage(optional):

@@ -11,6 +11,7 @@ from torch.utils.data import TensorDataset
 
 import weft
 from weft.finished_run.difference import final_parameters
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 
 STEPS, BATCH = 4, 64
 
@@ -115,6 +116,6 @@ class Dropping(RareHead):
 
 def test_blocks_that_only_a_few_examples_skip_at_random_can_be_stages():
     facts = facts_of(Dropping(), weft.Pipeline(microbatches=2), batch=BATCH)
-    assert not facts.pipeline.invalid
+    assert not PipelineFacts.of(facts).invalid
     with pytest.raises(weft.ConfigError, match="skips blocks of 'layers' at random"):
         facts_of(Dropping(), weft.Pipeline(microbatches=1), batch=2)

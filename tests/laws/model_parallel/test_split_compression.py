@@ -22,6 +22,7 @@ from weft.engine.pattern import Pattern
 from weft.errors import ConfigError, Incompatible, MemberFailed, WeftError
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.pattern import Mesh, Sharded
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill
 
@@ -141,10 +142,12 @@ def test_replicated_parameters_stay_equal_on_all_workers(tmp_path: Path) -> None
 def test_duplicated_parameters_are_sent_uncompressed() -> None:
     """Each worker would select different elements, depending on its other tensors, and the copies would diverge."""
     facts = facts_of(tensor=2, microbatches=8)
-    assert facts.tensor is not None
-    assert facts.pipeline is not None
-    tensor = msgspec.structs.replace(facts.tensor, parameters=[p.name for p in facts.params[1:]])
-    pipeline = msgspec.structs.replace(facts.pipeline, uses=facts.pipeline.uses | {"blocks.7.weight": [0, 7]})
+    assert TensorFacts.of(facts) is not None
+    assert PipelineFacts.of(facts) is not None
+    tensor = msgspec.structs.replace(TensorFacts.of(facts), parameters=[p.name for p in facts.model.params[1:]])
+    pipeline = msgspec.structs.replace(
+        PipelineFacts.of(facts), uses=PipelineFacts.of(facts).uses | {"blocks.7.weight": [0, 7]}
+    )
     facts = changed(facts, tensor=tensor, pipeline=pipeline)
     for pattern, several in (
         (Mesh(data=2, tensor=2), {"blocks.0.weight"}),

@@ -10,6 +10,7 @@ from torch import nn
 
 import weft
 from weft.finished_run.difference import final_parameters
+from weft.patterns.model_parallel.planning.facts import ShardingFacts
 
 STEPS, BATCH = 2, 4
 SIZES = {"vocab_size": 32, "hidden_size": 16, "num_hidden_layers": 2, "num_attention_heads": 2, "use_cache": False}
@@ -93,9 +94,9 @@ def test_experts_train_like_those_of_a_plain_loop_with_one_product_per_expert(tm
 @pytest.mark.usefixtures("split_finely")
 def test_sharded_gathers_the_experts_in_16_bits():
     facts = facts_of(Qwen(), weft.Sharded(autocast="bf16"), batch=BATCH)
-    experts = {p.name for p in facts.params if ".experts." in p.name}
+    experts = {p.name for p in facts.model.params if ".experts." in p.name}
     assert len(experts) == 4
-    assert experts <= set(facts.gathered_in_half)
+    assert experts <= set(ShardingFacts.of(facts).gathered_in_half)
 
 
 class Experts(nn.Module):

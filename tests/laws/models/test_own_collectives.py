@@ -47,7 +47,9 @@ class Counting(Recipe):
     ],
 )
 def test_the_warning_names_the_cause(pattern, said):
-    (warning,) = (text for text in facts_of(Counting(), pattern(), batch=8).warnings if "torch.distributed" in text)
+    (warning,) = (
+        text for text in facts_of(Counting(), pattern(), batch=8).findings.warnings if "torch.distributed" in text
+    )
     assert said in warning
     assert "--pattern" not in warning
 

@@ -64,7 +64,7 @@ def assert_equals(folder, model):
 def test_a_replicated_run_and_its_resume_equal_a_plain_loop(rule, tmp_path):
     task = Clicks(rule)
     pattern = ParameterServer(servers=3, replicas=2)
-    assert facts_of(task, pattern, 2, 24).sharding.sliced_tables == TABLES
+    assert facts_of(task, pattern, 2, 24).model.build.sliced_tables == TABLES
     weft.run(task, pattern, steps=7, run_dir=tmp_path, **JOB)
     result = weft.resume(tmp_path, pattern=ParameterServer(servers=2, accumulate=2), task=task, steps=12)
     assert_equals(tmp_path, plain_loop(task))

@@ -237,7 +237,7 @@ def preflight_facts(task: weft.Task, pattern: Pattern) -> Facts:
     ],
 )
 def test_plan_lists_state_that_a_resume_resets(task: weft.Task, pattern: Pattern, told: str) -> None:
-    found = preflight_facts(task, pattern).unsaved
+    found = preflight_facts(task, pattern).findings.unsaved
     assert re.search(told, found) if told else not found
 
 
@@ -264,6 +264,6 @@ def test_warns_about_a_checkpoint_without_attributes(tmp_path: Path, monkeypatch
 @pytest.mark.unit
 @pytest.mark.parametrize(("task", "is_told"), [(Centered(), True), (Centered(reads=False), False), (Counting(), False)])
 def test_warns_about_a_running_mean_that_is_not_a_buffer(task: weft.Task, is_told: bool) -> None:
-    warnings = preflight_facts(task, AllReduce()).warnings
+    warnings = preflight_facts(task, AllReduce()).findings.warnings
     assert any(re.search(r"model.0.mean.*register_buffer", text) for text in warnings) == is_told
     assert is_told or not warnings

@@ -40,7 +40,7 @@ def buckets_of(sizes, order):
 @given(st.permutations(range(12)), st.integers(0, 12))
 def test_a_recorded_order_is_restored_and_the_other_parameters_follow(indices, used):
     facts = facts_with([4] * 12)
-    names = [p.name for p in facts.params]
+    names = [p.name for p in facts.model.params]
     ready = [names[k] for k in indices[:used]]
     unused = [name for name in reversed(names) if name not in ready]
     assert in_ready_order(names, facts.model, encode_order(ready, facts.model)) == ready + unused

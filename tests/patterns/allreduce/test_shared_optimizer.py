@@ -31,6 +31,7 @@ from weft.engine.training.loop import set_up, train
 from weft.errors import ConfigError, Incompatible, TaskError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
+from weft.patterns.allreduce.facts import AllReduceFacts
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.shared_optimizer import SharedStepAllReduce, slice_state
 from weft.storage.run_folder import RunFolder
@@ -458,7 +459,7 @@ class Overlapping(Regression):
 def test_an_incompatible_task_disables_the_shared_step(task: weft.Task, why: str) -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", workers=2, batch=16, steps=5)
     facts = preflight(PreflightRequest(task, AllReduce(), config))
-    assert facts.allreduce.why_not_shared_step.startswith(why)
+    assert AllReduceFacts.of(facts).why_not_shared_step.startswith(why)
     assert why in AllReduce().resolver.choices(facts, config, "shm")["shared_step"]
     with pytest.raises(Incompatible, match=f"shared_step=on is not supported here: {why}"):
         AllReduce(shared_step="on").resolver.choices(facts, config, "shm")

@@ -27,6 +27,7 @@ from weft.driver.planning.auto_choices import LinkRow, MeasureResults, neighbour
 from weft.driver.resume_request import resized_config
 from weft.engine.pattern import dropped_state
 from weft.finished_run.difference import final_parameters
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.storage.run_folder import RunFolder
 from weft.testing.hosts import hosts, why_not
 
@@ -66,8 +67,8 @@ def test_the_plan_suggests_the_order_that_sends_less_between_hosts(name: str) ->
 
 def test_the_plan_counts_the_gradients_of_tied_parameters() -> None:
     facts = facts_of(microbatches=8, per_host=2, between_hosts=True)
-    uses = facts.pipeline.uses | {"blocks.0.weight": [0, 7]}
-    facts = changed(facts, pipeline=msgspec.structs.replace(facts.pipeline, uses=uses))
+    uses = PipelineFacts.of(facts).uses | {"blocks.0.weight": [0, 7]}
+    facts = changed(facts, pipeline=msgspec.structs.replace(PipelineFacts.of(facts), uses=uses))
     pattern = dataclasses.replace(BETWEEN, schedule="1f1b")
     links = pattern.costs.traffic(facts, config_of(4), ring_all_reduce_bytes, "hierarchical")
     (tied,) = [link for link in links if "stages share" in link.what]

@@ -68,7 +68,7 @@ def test_no_layout_asks_for_more_gpus_than_there_are():
             assert workers <= gpus if device == "auto" else gpus < 2 <= workers
 
 
-@pytest.mark.parametrize("arguments", ["--timeout 0", "--timeout nan", "--insecure", "--hosts a,a"])
+@pytest.mark.parametrize("arguments", ["--deadline 0", "--deadline nan", "--insecure", "--hosts a,a"])
 def test_invalid_options_are_rejected(arguments):
     assert weft_command("doctor", *arguments.split()).returncode == 2
 

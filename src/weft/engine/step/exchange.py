@@ -200,10 +200,6 @@ class Exchange(ABC):  # noqa: B024  (a pattern overrides what it needs; doing no
 
     def after_step(self, step: int) -> None:
         """Exchange parameters after the optimizer step, if needed. ``step`` is the number of completed updates."""
-        self.parameters(step)
-
-    def parameters(self, step: int) -> None:
-        """The former name of ``after_step``, which patterns written for earlier releases override."""
 
     def compare_replicas(self, is_last: bool) -> None:
         """Compare the workers' models after the task's ``after_update``, if they should be equal and a check is due."""

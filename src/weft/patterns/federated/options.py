@@ -60,8 +60,6 @@ class Server:
         """Whether the optimizer keeps state between rounds."""
         return self.rule != "sgd" or self.momentum > 0
 
-    remembers = is_stateful  # the name in earlier releases
-
     def __str__(self) -> str:
         names = [name for name, preset in self.presets.items() if preset == self]
         return names[0] if names else f"{self.rule} lr={self.lr:g} momentum={self.momentum:g}"
@@ -129,8 +127,6 @@ class Personal:
     def has_personal_params(self) -> bool:
         """Whether clients keep personal parameters between rounds."""
         return self.parts or self.rule == "ditto"
-
-    stays = has_personal_params  # the name in earlier releases
 
     def __str__(self) -> str:
         name = self.papers.get(self.rule, "none")

@@ -16,6 +16,7 @@ from weft.driver.planning.fitting.situation import settings_of
 from weft.driver.request import make_config
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
+from weft.patterns.model_parallel.planning.facts import PipelineFacts
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("split_finely")]
 
@@ -118,6 +119,6 @@ def test_only_new_runs_of_a_divisible_task_get_fewer_microbatches(
     config = make_config(task(), pattern, "local", {}, {}, BATCH, 2, partition="shuffle", steps=2, device="cpu")
     config = replace(config, grain_bytes=1, **stored)  # as for a large model
     facts = preflight(PreflightRequest(task(), pattern, config))
-    assert facts.pipeline is not None
-    assert facts.pipeline.microbatches == expected
+    assert PipelineFacts.of(facts) is not None
+    assert PipelineFacts.of(facts).microbatches == expected
     assert settings_of(config, facts).microbatches == expected, "a remedy for a lack of memory starts from that number"

@@ -22,7 +22,7 @@ from weft.job.measurements import MeasureRequest
 from weft.patterns import registry
 from weft.patterns.model_parallel.layout import MeshLayout
 from weft.patterns.model_parallel.pattern import Mesh, Pipeline
-from weft.patterns.model_parallel.planning.facts import PipelineFacts
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, TensorFacts
 from weft.patterns.model_parallel.planning.schedule.choose import best, rank_schedules
 from weft.patterns.model_parallel.planning.schedule_choice import (
     ACCUMULATION_COPIES,
@@ -346,13 +346,13 @@ def test_the_choice_survives_serialization_of_the_facts() -> None:
 
 def test_tensor_parallelism_reduces_the_time_and_memory_of_a_stage() -> None:
     facts = facts_of(microbatches=8, tensor=2, activation_bytes=1600 * MB)
-    assert facts.tensor is not None
+    assert TensorFacts.of(facts) is not None
     whole, halved = (
         ScheduleInputs(facts, MeshLayout(pipeline=2)),
         ScheduleInputs(facts, MeshLayout(pipeline=2, tensor=2)),
     )
-    computed = facts.tensor.compute_s / (facts.step_s - facts.optimizer_s)
-    kept = facts.tensor.activation_bytes / facts.activation_bytes
+    computed = TensorFacts.of(facts).compute_s / (facts.profile.step_s - facts.profile.optimizer_s)
+    kept = TensorFacts.of(facts).activation_bytes / facts.profile.activation_bytes
     assert 0 < computed < 1
     assert 0 < kept < 1
     for one, other in zip(whole.costs, halved.costs, strict=True):

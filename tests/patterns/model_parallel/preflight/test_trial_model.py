@@ -20,7 +20,7 @@ from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.errors import Incompatible, MemberFailed
 from weft.patterns.model_parallel.pipeline import stage_profiler
-from weft.patterns.model_parallel.planning.facts import ShardingFacts
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, ShardingFacts, TensorFacts
 from weft.patterns.model_parallel.preflight import trial_model
 
 pytestmark = [pytest.mark.ci, pytest.mark.usefixtures("small_heap"), pytest.mark.usefixtures("split_finely")]
@@ -145,8 +145,10 @@ def comparable(value):
 def test_the_facts_equal_those_of_the_full_model(facts_of, name, pattern, skipped):
     full = facts_of(Deep(name), pattern, whole_bytes=1 << 40)
     abridged = facts_of(Deep(name), pattern)
-    assert (full.sharding.skipped_blocks, abridged.sharding.skipped_blocks) == (0, skipped)
-    assert [(p.name, p.shape) for p in abridged.params] == [(n, p.shape) for n, p in MODELS[name]().named_parameters()]
+    assert (full.model.build.skipped_blocks, abridged.model.build.skipped_blocks) == (0, skipped)
+    assert [(p.name, p.shape) for p in abridged.model.params] == [
+        (n, p.shape) for n, p in MODELS[name]().named_parameters()
+    ]
     assert comparable(msgspec.to_builtins(abridged)) == comparable(msgspec.to_builtins(full))
 
 
@@ -193,12 +195,12 @@ class Prompted(nn.Module):
 @pytest.mark.parametrize("route", ROUTES)
 def test_skipped_blocks_get_the_tensors_that_they_read_indirectly(facts_of, monkeypatch, route):
     monkeypatch.setitem(MODELS, route, lambda: Prompted(route))
-    full = facts_of(Deep(route), "pipeline", whole_bytes=1 << 40).pipeline
+    full = PipelineFacts.of(facts_of(Deep(route), "pipeline", whole_bytes=1 << 40))
     facts = facts_of(Deep(route), "pipeline")
-    assert facts.sharding.skipped_blocks == (0 if route in ("global", "parameter") else 3)
-    assert (facts.pipeline.uses, facts.pipeline.invalid) == (full.uses, {})
+    assert facts.model.build.skipped_blocks == (0 if route in ("global", "parameter") else 3)
+    assert (PipelineFacts.of(facts).uses, PipelineFacts.of(facts).invalid) == (full.uses, {})
     for key, last_item in full.flow.live.items():
-        assert facts.pipeline.flow.live[key] >= last_item
+        assert PipelineFacts.of(facts).flow.live[key] >= last_item
 
 
 def test_parametrized_blocks_are_skipped_and_their_weights_can_be_inspected():
@@ -215,8 +217,8 @@ def test_parametrized_blocks_are_skipped_and_their_weights_can_be_inspected():
 
 def test_pairs_that_span_blocks_stay_pairs(facts_of):
     facts = facts_of(Deep("linear"), "tensor")
-    assert facts.sharding.skipped_blocks == 4
-    assert [facts.tensor.styles[f"{index}.0"] for index in range(8)] == ["column", "row"] * 4
+    assert facts.model.build.skipped_blocks == 4
+    assert [TensorFacts.of(facts).styles[f"{index}.0"] for index in range(8)] == ["column", "row"] * 4
 
 
 def test_the_memory_does_not_grow_with_the_depth(facts_of):
@@ -249,7 +251,7 @@ def test_mistakes_are_still_found(facts_of):
             model[4].mlp[0].weight.register_hook(torch.sign)
             return model
 
-    assert "is a sum over the examples" in facts_of(Summed()).about_loss
+    assert "is a sum over the examples" in facts_of(Summed()).findings.about_loss
     assert ShardingFacts.of(facts_of(Penalized())).used_outside == ["4.mlp.0.weight"]
     with pytest.raises(Incompatible, match="gradient hook"):
         facts_of(Hooked())
@@ -260,9 +262,9 @@ def test_a_task_that_needs_every_block_gets_the_full_model(facts_of, monkeypatch
         def loss(self, model, batch):
             return super().loss(model[::-1], batch)
 
-    sharding = facts_of(Reversed(), "tensor").sharding
-    assert sharding.skipped_blocks == 0
-    assert "order" in sharding.why_not_abridged
+    build = facts_of(Reversed(), "tensor").model.build
+    assert build.skipped_blocks == 0
+    assert "order" in build.why_not_abridged
     monkeypatch.setattr(trial_model, "memory_left", lambda: 1)
     with pytest.raises(NotImplementedError, match="does not fit in memory"):
         facts_of(Reversed(), "tensor")
@@ -282,7 +284,7 @@ def test_weights_from_many_small_tensors_get_no_advice_to_use_safetensors(facts_
             model.load_state_dict(state, assign=True, strict=False)
             return model
 
-    why = facts_of(Stacked()).sharding.why_not_deferred
+    why = facts_of(Stacked()).model.build.why_not_deferred
     assert "too small to defer" in why
     assert "safetensors" not in why
 
@@ -311,10 +313,10 @@ def test_a_model_that_cannot_be_deferred_is_built_and_then_abridged(facts_of, fi
             finish(model)
             return model
 
-    sharding = facts_of(Eager()).sharding
-    assert reason in sharding.why_not_deferred
-    assert f"at {__file__}:" in sharding.why_not_deferred
-    assert sharding.skipped_blocks == 5
+    build = facts_of(Eager()).model.build
+    assert reason in build.why_not_deferred
+    assert f"at {__file__}:" in build.why_not_deferred
+    assert build.skipped_blocks == 5
     assert mask().sum() == 256 * 256
 
 
@@ -376,7 +378,7 @@ def test_a_large_model_is_deferred_only_if_it_gets_the_same_values(facts_of, mon
         return model
 
     monkeypatch.setitem(MODELS, name, make)
-    is_deferred = not facts_of(Deep(name)).sharding.why_not_deferred
+    is_deferred = not facts_of(Deep(name)).model.build.why_not_deferred
     assert is_deferred == (name in ("batch norm", "list index", "copied rows", "addresses", "rates"))
     if is_deferred:
         with DeferredInit() as deferred:

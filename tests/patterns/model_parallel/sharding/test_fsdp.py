@@ -19,6 +19,7 @@ from weft.driver.request import make_config
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
 from weft.finished_run.difference import final_parameters
+from weft.patterns.model_parallel.planning.facts import ShardingFacts
 
 pytestmark = pytest.mark.usefixtures("split_finely")
 
@@ -76,8 +77,8 @@ def test_only_what_autocast_rounds_is_gathered_in_half(task, is_old_run, layers,
     if is_old_run:
         del stored["gathers_bf16"]
     facts = preflight(PreflightRequest(task, BF16, msgspec.convert(stored, Config)))
-    assert {name.rpartition(".")[0] for name in facts.gathered_in_half} == layers
-    assert [warning in text for text in facts.warnings if "bfloat16" in text] == [True] * bool(warning)
+    assert {name.rpartition(".")[0] for name in ShardingFacts.of(facts).gathered_in_half} == layers
+    assert [warning in text for text in facts.findings.warnings if "bfloat16" in text] == [True] * bool(warning)
 
 
 @pytest.mark.multiprocess
