@@ -1,4 +1,4 @@
-"""Records the API and the stored formats of a release, in releases/NAME.
+"""Records the stored formats of a release, in releases/NAME.
 
     python -m tests.compatibility.record [--name NAME] [--only PART ...]
 
@@ -31,8 +31,9 @@ from unittest import mock
 
 import msgspec
 from tests.compatibility import cases, jobs
-from tests.compatibility.public_api import describe_api
 from tests.compatibility.stored import EMPTY, PROJECT, RELEASES, replace_text
+from tests.support.machines.lockstep_worker import answers_of
+from tests.support.machines.measured_steps import forced_switch
 from tests.support.machines.pretended_machines import pretended_machines
 from tests.support.machines.ssh_hosts import ssh_hosts
 from tests.support.machines.ssh_runs import output_of
@@ -55,20 +56,6 @@ key = "north.key"
 wait_s = 60
 share_metrics = ["loss"]
 """
-
-
-def record_api() -> None:
-    lines = [f"{json.dumps(name)}: {json.dumps(words)}" for name, words in describe_api().items()]
-    Path("api.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
-
-
-def record_imports() -> None:
-    """Record the imports that the README, the docs and the examples of the release's checkout show."""
-    root = Path(weft.__file__).parents[2]
-    files = [root / "README.md", *root.glob("docs/*.md"), *root.glob("examples/**/*.py")]
-    lines = {line.strip() for file in files for line in file.read_text().splitlines()}
-    imports = sorted(line for line in lines if line.startswith(("from weft", "import weft.")))
-    Path("imports.txt").write_text("".join(f"{line}\n" for line in imports))
 
 
 def record_runs() -> None:
@@ -104,6 +91,17 @@ def record_auto() -> None:
     finish_run("auto")
 
 
+def record_switched() -> None:
+    """Record a run that --pattern auto has switched to a pipeline. The part ``auto`` stores the task file."""
+    shutil.copy(PROGRAMS / "blocks_task.py", ".")
+    settings = {"task": "blocks_task.py", "pattern": "auto", "workers": 2, "steps": 150, "dtype": "float64"}
+    with pretended_machines(per_host=2), forced_switch(5, lambda option: option.name == "pipeline"):
+        start_run("switched", after="switched", link="tcp", **settings)
+    shutil.rmtree(answers_of("switched"))
+    finish_run("switched")
+    Path("blocks_task.py").unlink()
+
+
 def record_outermost() -> None:
     """Record a mesh whose pipeline is its outermost axis. The part ``auto`` stores the task file."""
     shutil.copy(PROGRAMS / "blocks_task.py", ".")
@@ -119,6 +117,14 @@ def record_experts() -> None:
     options = {"pattern": "sharded", "pattern_options": {"autocast": "bf16"}}
     start_run("experts", task="experts_task.py", workers=2, steps=150, **options)
     finish_run("experts")
+
+
+def record_routed() -> None:
+    """Record a run whose experts stay in place."""
+    shutil.copy(PROGRAMS / "routed_task.py", ".")
+    options = {"pattern": "sharded", "pattern_options": {"experts": 2}}
+    start_run("routed", task="routed_task.py", workers=2, steps=150, dtype="float64", **options)
+    finish_run("routed")
 
 
 def record_coupled() -> None:
@@ -296,7 +302,7 @@ def record_replies() -> None:
             rounds = federation.train(server, site, rounds=1)
         with preserved(folder), federation.open_site(folder) as site:
             rounds += federation.train(server, site, rounds=1)
-            samples = site.trainer.facts.samples
+            samples = site.trainer.facts.data.samples
         expected = {"model": server.offer.model, "samples": samples, "rounds": rounds}
         (EXPECTED / f"{case}.msgpack").write_bytes(msgspec.msgpack.encode(expected))
 
@@ -352,15 +358,15 @@ def make_portable(project: Path) -> None:
 
 
 PARTS: dict[str, Callable[[], None]] = {
-    "api": record_api,
-    "imports": record_imports,
     "runs": record_runs,
     "frozen": record_frozen,
     "tables": record_tables,
     "fitted": record_fitted,
     "auto": record_auto,
+    "switched": record_switched,
     "outermost": record_outermost,
     "experts": record_experts,
+    "routed": record_routed,
     "coupled": record_coupled,
     "state": record_state,
     "job": record_job,

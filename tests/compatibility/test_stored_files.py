@@ -34,6 +34,8 @@ def test_stored_files_contain_no_local_paths_or_host_names():
         ("0.6.0-c8f07f8b/job/weft/copies/*/origin.json", b'"rendezvous": "stored-job"'),
         ("0.7.0-5cc36fb0/auto/config.json", b'"name": "pipeline"'),
         ("0.7.0-5cc36fb0/outermost/config.json", b'"outermost": "pipeline"'),
+        ("0.8.0-cd15b3f6/routed/config.json", b'"experts": 2'),
+        ("0.8.0-cd15b3f6/switched/config.json", b'"to": "pipeline"'),
     ],
 )
 def test_stored_runs_cover_each_checkpoint_format(files, content):
