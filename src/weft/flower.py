@@ -32,6 +32,7 @@ from weft.sites.site import TASK_FAILED, Site
 from weft.sites.site_file import SiteFile
 from weft.task import Task
 from weft.task_support.logged_values import PREFIX
+from weft.task_support.members import defined_hooks
 from weft.utils.manual_pages import with_page
 from weft.utils.safe_text import sanitize
 
@@ -79,6 +80,7 @@ def server_app(task: Task, pattern: Federated, **settings: Any) -> ServerApp:
         server = server_app(MyTask(), weft.Federated(rounds=20), sites=["north", "south"])
     """
     check_task(task)
+    defined_hooks(task)  # rejects an unsuitable one before any site is contacted
     _check_pattern(pattern)
     parsed = construct(_Settings, settings, "server_app")
     quorum_of(pattern, len(parsed.sites), parsed.quorum)

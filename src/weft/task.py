@@ -12,7 +12,7 @@ from weft.errors import TaskError
 from weft.task_support.batch_size import first_length, recorded_examples
 from weft.task_support.default_blocks import outermost
 from weft.task_support.logged_values import record
-from weft.task_support.members import fallback
+from weft.task_support.members import default
 from weft.task_support.progress import Progress, progress_of
 
 if TYPE_CHECKING:
@@ -216,7 +216,7 @@ class Task(ABC):
     #: ``__init__`` and outside a run. If the task has its own attribute or option of this name, Weft leaves that alone.
     device: Any = _Device()
     #: The run's ``step``, ``epoch`` and ``total_steps``. A task's own attribute of this name takes precedence.
-    progress = cast(Progress, fallback(property(progress_of)))
+    progress = cast(Progress, default(property(progress_of)))
 
     @abstractmethod
     def model(self) -> torch.nn.Module:
@@ -327,7 +327,7 @@ class Task(ABC):
         """
         return None
 
-    @fallback
+    @default
     def train_sampler(self, dataset: Any) -> Iterable[int] | Iterable[Sequence[int]] | None:
         """Create the sampler that chooses the examples of each global batch.
 
@@ -346,7 +346,7 @@ class Task(ABC):
         """
         return None
 
-    @fallback
+    @default
     def example_length(self, example: Any) -> int:
         """Measure an example, so that Weft can divide each batch into micro-batches of similar length.
 
@@ -365,7 +365,7 @@ class Task(ABC):
         """
         return 1
 
-    @fallback
+    @default
     def after_update(self, model: torch.nn.Module) -> None:
         """Run after each update, on every worker, with gradients disabled.
 
@@ -383,7 +383,7 @@ class Task(ABC):
         """
         return None
 
-    @fallback
+    @default
     def log(self, name: str, value: float | torch.Tensor) -> None:
         """Report a further training value from ``loss``. It has no effect in evaluation or outside a run.
 

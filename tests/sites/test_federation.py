@@ -248,3 +248,29 @@ def test_a_secure_sum_never_consists_of_the_only_site_that_shares_a_tensor(conso
     consortium.serve(Federated(rounds=1, secure=True))
     before, after = consortium.train(0), consortium.train(1)
     assert [name for name in before if torch.equal(before[name], after[name])] == ["0.weight"]
+
+
+class Measuring(Clinic):
+    def example_length(self, example):
+        return 1
+
+
+class Unsuitable(Clinic):
+    def after_update(self, model, step):
+        pass
+
+
+def test_a_new_site_does_not_blame_an_earlier_version_for_an_unused_hook(consortium):
+    consortium.start_site("east", task=Measuring)
+    server = consortium.make_server(Federated(rounds=1), Measuring())
+    consortium.ask({"east": server.offer})
+    assert consortium.sites["east"].failure is None
+    assert "earlier version" not in consortium.log("east")
+    assert "does not group examples by length" in consortium.log("east")
+
+
+def test_a_site_rejects_an_unsuitable_hook(consortium):
+    consortium.start_site("east", task=Unsuitable)
+    server = consortium.make_server(Federated(rounds=1), Unsuitable())
+    consortium.ask({"east": server.offer})
+    assert "Rename it" in str(consortium.sites["east"].failure)

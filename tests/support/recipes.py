@@ -126,17 +126,26 @@ class Messages(weft.Observer):
                 warnings.warn(event.values["text"], stacklevel=1)
 
 
+def target_of(task_class):
+    return f"{task_class.__module__}:{task_class.__name__}"
+
+
 def run(task_class, name, folder, **settings):
     """Return the result and the messages of a run under the layout ``name``."""
     messages = Messages()
     settings = {"steps": STEPS, "batch": BATCH, "device": "cpu"} | layout(name) | settings
-    target = f"{task_class.__module__}:{task_class.__name__}"
-    return weft.run(target, run_dir=folder, observer=messages, quiet=True, **settings), messages
+    return weft.run(target_of(task_class), run_dir=folder, observer=messages, quiet=True, **settings), messages
 
 
 def resume(folder, **settings):
     messages = Messages()
     return weft.resume(folder, observer=messages, quiet=True, **({"steps": STEPS} | settings)), messages
+
+
+def replace_task(folder, old, new):
+    """Give a stored run another task class, as if its task had been edited."""
+    path = folder / "config.json"
+    path.write_text(path.read_text().replace(target_of(old), target_of(new)))
 
 
 def assert_equals_plain_loop(result, task):

@@ -1,16 +1,16 @@
-"""The optional members of ``Task`` leave alone a task that uses their names for something else."""
+"""A method with the name of a hook is that hook, and a task's own attributes take precedence over Weft's."""
 
 import copy
 from dataclasses import dataclass
 
 import pytest
 import torch
+from tests.support.preflight import facts_of
 from tests.support.recipes import Recipe
 from torch import nn
 
 import weft
-from weft.task_support import members as task_members
-from weft.task_support.members import HOOKS, find_hook
+from weft.task_support.members import defined_hooks
 from weft.task_support.progress import set_progress
 
 
@@ -28,25 +28,14 @@ class Mixed(Recipe, Mixin):
     pass
 
 
-class OtherSignatures(Recipe):
+class WithOptions(Recipe):
     train_sampler = "weighted"
 
-    def after_update(self, model, step):
-        pass
+    def __init__(self):
+        self.after_update = print
 
-    def state_dict(self):
-        return {}
-
-
-class CallsItself(Recipe):
-    def loss(self, model, batch):
-        self.helper(model)
-
-    def helper(self, model):
-        self.after_update(model)
-
-    def after_update(self, model):
-        pass
+    def example_length(self, example, unit="tokens"):
+        return 1
 
 
 class AsModule(Recipe, nn.Module):
@@ -57,23 +46,36 @@ class Extended(Mixed):
     def after_update(self, model):
         super().after_update(model)
 
-    def train_without_weft(self, model):
-        self.after_update(model)
-
 
 @pytest.mark.parametrize(
     ("task", "hooks"),
     [
         (Recipe, []),
-        (OtherSignatures, []),
-        (CallsItself, []),
+        (WithOptions, ["example_length"]),
         (AsModule, []),
         (Mixed, ["after_update"]),
         (Extended, ["after_update"]),
     ],
 )
-def test_hooks_are_found_by_name_and_signature(task, hooks):
-    assert [name for name in HOOKS if find_hook(task(), name)] == hooks
+def test_hooks_are_found_by_name(task, hooks):
+    assert defined_hooks(task()) == hooks
+
+
+@pytest.mark.parametrize(
+    ("name", "method", "message"),
+    [
+        ("after_update", lambda self, model, step: None, r"Mine.after_update cannot be called with \(model\)"),
+        ("train_sampler", lambda self: None, r"write def train_sampler\(self, dataset\)"),
+        ("example_length", lambda self: 1, r"write def example_length\(self, example\)"),
+        ("state_dict", lambda self, prefix: {}, r"write def state_dict\(self\)"),
+        ("state_dict", lambda self: {}, r"add def load_state_dict\(self, state\)"),
+        ("load_state_dict", lambda self, state: None, r"add def state_dict\(self\)"),
+    ],
+)
+def test_an_unsuitable_method_is_rejected(name, method, message):
+    with pytest.raises(weft.TaskError, match=message) as caught:
+        facts_of(type("Mine", (Recipe,), {name: method})())
+    assert "Rename" in caught.value.message
 
 
 def test_members_of_a_mixin_take_precedence():
@@ -94,26 +96,27 @@ def test_dataclass_fields_get_no_default():
     assert (task.progress, task.log) == (True, "file")
 
 
-def test_attribute_that_is_created_on_first_use():
-    class Counting(Recipe):
-        def count(self):
-            self.progress = getattr(self, "progress", 0) + 1
-            return self.progress
+def test_dataclass_fields_keep_their_defaults():
+    @dataclass
+    class Options(Recipe):
+        progress: bool = False
+        log: str = "file"
 
-    assert Counting().count() == 1
+    assert (Options().progress, Options().log) == (False, "file")
 
 
-def test_a_test_for_an_optional_attribute_finds_only_the_progress():
-    class Older(Recipe):
-        pass
+def test_assigned_attributes_take_precedence():
+    task = AsModule()
+    task.progress = 3
+    task.log = layer = nn.Identity()
+    assert task.progress == 3
+    assert task.log is layer
 
-    task = Older()
-    assert task.log  # although the name is also a literal of this function
-    assert not task_members.tested_names(Older)
-    assert getattr(task, "log", False) is False
-    assert not hasattr(task, "train_sampler")
-    assert getattr(task, "progress", None) is task.progress
-    assert task_members.tested_names(Older) == {"log", "train_sampler", "progress"}
+
+@pytest.mark.parametrize("name", ["progress", "log", "train_sampler", "example_length", "after_update"])
+def test_members_are_inherited(name):
+    assert hasattr(Recipe(), name)
+    assert getattr(Recipe, name) is getattr(weft.Task, name)
 
 
 def test_copies_of_the_progress_stay_current():

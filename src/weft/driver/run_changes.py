@@ -202,9 +202,10 @@ def check_resumable(checkpoint: NewestCheckpoint, facts: Facts) -> None:
     position = checkpoint.sampler or {}
     had_sampler = position.get("partition") == TASK_SAMPLER
     if position and had_sampler != (facts.data.sampling is not None):
+        remedy = "Restore that method" if had_sampler else "Rename or remove that method to continue the run"
         raise Incompatible(
             f"The run was saved {'with' if had_sampler else 'without'} a train_sampler, so its position in the data "
-            "does not apply to the changed task. Undo the change, or start a new run from these weights with "
+            f"does not apply to the task. {remedy}, or start a new run from these weights with "
             "`weft run TASK --init-from RUN`."
         )
     is_indexed = had_sampler or "segments" in position

@@ -8,7 +8,7 @@ import platform
 import re
 import secrets
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -59,8 +59,7 @@ from weft.runtime.safe_points import drive
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
-from weft.task_support.members import double_call_warning, watching_after_update
-from weft.utils.manual_pages import with_page
+from weft.task_support.members import guarding_after_update
 from weft.utils.run_record import plain_value
 from weft.utils.start_timeline import mark_start, sending_start
 from weft.utils.status import status_to
@@ -148,7 +147,8 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
         facts = preflight(request)
     except torch.OutOfMemoryError as error:
         raise ConfigError(f"The task does not fit on the GPU. {type(error).__name__}: {error}") from error
-    config = adopt_sampling(config, facts.data, job.config.batch)
+    adds_sampler = job.resume_step and config.sampling is None  # ``check_resumable`` then has the better error
+    config = adopt_sampling(config, facts.data, 0 if adds_sampler else job.config.batch)
     facts = with_gpu_memory(facts, job)
     record = msgspec.structs.replace(facts.task.record, task_options=options, task_defaults=plain_value(task.defaults))
     facts = facts.with_task(record=record, unpinned_options=unpinned)
@@ -263,7 +263,7 @@ def work(handle: ProcessHandle) -> None:
         process = RoleProcess(handle, job, early)
         reporter = process.reporter
         process.load_state()
-        cleanup.enter_context(warning_of_own_calls(process.task, process.facts.task.hooks, process.reporter))
+        cleanup.enter_context(guarding_after_update(process.task))
         mark_start("connecting")
         connections = process.connect(cleanup)
         ctx = process.make_context(connections)
@@ -402,20 +402,6 @@ class RoleProcess:
                 remembered=handle.remembered,
             ),
         )
-
-
-def warning_of_own_calls(
-    task: Task, hooks: Sequence[str], reporter: Reporter
-) -> contextlib.AbstractContextManager[None]:
-    """Return a context that warns if the task calls ``after_update`` although that is one of the run's ``hooks``."""
-    unreported = set(hooks)
-
-    def warn(hook: str) -> None:
-        if hook in unreported:
-            unreported.remove(hook)
-            reporter.send("warning", text=with_page(double_call_warning(task, hook), "recipes"), once=True)
-
-    return watching_after_update(task, warn)
 
 
 def device_of(spec: MemberSpec, job: Job) -> torch.device:

@@ -25,10 +25,7 @@ def test_the_tasks_own_methods_are_no_near_misses():
 
         collate = collate_fn
 
-        def summarize(self, text): ...
-
-        def notes(self):
-            return self.summarize("")
+        def _summarize(self, text): ...
 
     assert not list(near_miss_warnings(Mine()))
 

@@ -25,6 +25,7 @@ from tests.support.recipes import (
     assert_bit_equal,
     assert_equals_plain_loop,
     layout,
+    replace_task,
     resume,
     run,
 )
@@ -305,7 +306,7 @@ class FixedPadding(Text):
         return torch.stack([F.pad(row, (0, 16 - len(row))) for row in rows])
 
 
-class OwnUse(Unmasked):
+class OwnUse(Text):
     def train_sampler(self, dataset):
         return sorted(range(len(dataset)), key=lambda index: self.example_length(dataset[index]))
 
@@ -341,7 +342,7 @@ def test_the_preflight_rejects(tmp_path, task, message):
 @pytest.mark.ci
 @pytest.mark.parametrize(
     ("task", "name", "why"),
-    [(FixedPadding, "single", "to the same size"), (OwnUse, "single", "calls it itself"), (Text, "gossip", "'gossip'")],
+    [(FixedPadding, "single", "to the same size"), (Text, "gossip", "'gossip'")],
 )
 @allow_warnings("is not used as a hook")
 def test_a_run_that_cannot_group_says_why(tmp_path, task, name, why):
@@ -350,13 +351,17 @@ def test_a_run_that_cannot_group_says_why(tmp_path, task, name, why):
     assert "grouped_loss" not in result.verified["checked"]
 
 
-@allow_warnings("is not used as a hook")
-def test_an_older_run_resumes_without_grouping(tmp_path):
-    run(Text, "single", tmp_path, steps=1)
-    config = json.loads((tmp_path / "config.json").read_text())
-    del config.get("config", config)["groups_lengths"]
-    (tmp_path / "config.json").write_text(json.dumps(config))
-    assert "hooks" not in resume(tmp_path)[1].plan.choices
+def test_the_task_may_call_the_hook_too(tmp_path):
+    _, messages = run(OwnUse, "single", tmp_path, **QUICK)
+    assert messages.plan.choices["hooks"] == "train_sampler, example_length"
+
+
+def test_a_resume_may_add_the_hook(tmp_path):
+    run(Ungrouped, "single", tmp_path, steps=1)
+    replace_task(tmp_path, Ungrouped, Text)
+    result, messages = resume(tmp_path)
+    assert messages.plan.choices["hooks"] == "example_length"
+    assert_equals_plain_loop(result, Text())
 
 
 @pytest.mark.ci

@@ -1,14 +1,23 @@
 """A task's ``progress``, ``after_update`` and declared state, under every pattern."""
 
 import copy
-import json
 
 import cloudpickle
 import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.support.recipes import STEPS, Recipe, assert_bit_equal, assert_equals_plain_loop, layout, resume, run
+from tests.support.preflight import facts_of
+from tests.support.recipes import (
+    STEPS,
+    Recipe,
+    assert_bit_equal,
+    assert_equals_plain_loop,
+    layout,
+    replace_task,
+    resume,
+    run,
+)
 from tests.support.tiers import allow_warnings
 from torch import nn
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
@@ -283,78 +292,68 @@ def test_returned_model_has_the_final_progress(tmp_path):
     assert result.model()[-1](1.0) == (1 + STEPS + 2) / STEPS
 
 
-class CalledByOptimizer(Recipe):
-    def optimizer(self, params):
-        optimizer = super().optimizer(params)
-        optimizer.register_step_post_hook(lambda *_, task=self: task.after_update(None))
-        return optimizer
+class CalledInLoss(Recipe):
+    def loss(self, model, batch):
+        self.after_update(model)
+        return super().loss(model, batch)
 
     def after_update(self, model):
-        assert model is None
+        pass
 
 
-@allow_warnings("is not used as a hook")
-def test_method_that_the_task_calls_indirectly_is_no_hook(tmp_path):
-    _, messages = run(CalledByOptimizer, "single", tmp_path)
-    assert any("calls it itself" in text for text in messages.warnings)
+class CalledByOptimizer(Recipe):
+    first_step = 0
 
-
-class CalledLater(CalledByOptimizer):
     def optimizer(self, params):
-        optimizer = Recipe.optimizer(self, params)
-        optimizer.register_step_post_hook(lambda *_, task=self: task.progress.step > 2 and task.after_update(None))
+        optimizer = super().optimizer(params)
+        optimizer.register_step_post_hook(lambda *_: self.progress.step >= self.first_step and self.after_update(None))
         return optimizer
 
     def after_update(self, model):
         pass
 
 
-def select(task, examples):
-    return [examples[index] for index in task.train_sampler(examples)]
+class CalledLater(CalledByOptimizer):
+    first_step = 3
 
 
-class Thinned(Recipe):
-    def train_sampler(self, examples):
-        return range(0, len(examples), 2)
-
-    def data(self):
-        train, validation = super().data()
-        return select(self, 2 * train), validation
+@pytest.mark.parametrize("task", [CalledInLoss, CalledByOptimizer])
+def test_the_preflight_rejects_an_own_call_of_the_hook(task):
+    with pytest.raises(weft.TaskError, match=r"after_update itself.* Rename it"):
+        facts_of(task(), batch=4)
 
 
-class Flagged(Recipe):
-    def loss(self, model, batch):
-        return super().loss(model, batch) * getattr(self, "log", 1) * getattr(self, "example_length", 1)
+@pytest.mark.parametrize("name", ["allreduce", "gossip", "ps"])
+def test_a_later_own_call_ends_the_run_and_keeps_its_checkpoints(tmp_path, name):
+    with pytest.raises(weft.MemberFailed, match=r"after_update itself.* Rename it") as caught:
+        run(CalledLater, name, tmp_path, save_every=2, restarts=3)
+    assert "Not restarted" in caught.value.message
+    assert [path.name for path in (tmp_path / "checkpoints").iterdir()] == ["step-00000002"]
+
+    replace_task(tmp_path, CalledLater, Recipe)
+    assert_equals_plain_loop(resume(tmp_path)[0], Recipe())
 
 
 class Recursive(Recipe):
     def after_update(self, model):
         cloudpickle.dumps(self)
+        super().after_update(model)
         for child in model.children():
             self.after_update(child)
 
 
-@pytest.mark.parametrize(
-    ("task", "warning"),
-    [
-        (CalledLater, "but Weft also calls it"),
-        (Thinned, "train_sampler is not used as a hook"),
-        (Flagged, "looks up 'log'"),
-        (Recursive, None),
-    ],
-)
-@allow_warnings("looks up 'log'", "Weft also calls it", "is not used as a hook")
-def test_own_uses_of_the_optional_names(tmp_path, task, warning):
-    _, messages = run(task, "allreduce", tmp_path, steps=4)
-    assert [warning in text for text in messages.warnings] == ([True] if warning else [])
-    assert_equals_plain_loop(resume(tmp_path)[0], task())
+def test_the_hook_may_call_itself(tmp_path):
+    result, _ = run(Recursive, "allreduce", tmp_path)
+    assert_equals_plain_loop(result, Recursive())
 
 
-class Measured(Thinned):
+class Measured(Recipe):
+    def train_sampler(self, examples):
+        return range(0, len(examples), 2)
+
     def data(self):
-        json.dumps({name: value for name, value in vars(self).items() if not name.startswith("_")})
-        train, validation = Recipe.data(self)
-        self.epoch_size = len(select(self, train))
+        train, validation = super().data()
+        self.epoch_size = len(self.train_sampler(train))
         return train, validation
 
     def loss(self, model, batch):
@@ -362,11 +361,10 @@ class Measured(Thinned):
         return super().loss(model, batch)
 
 
-@allow_warnings("Weft also calls it")
-def test_sampler_that_the_task_only_measures_is_a_hook(tmp_path):
+def test_sampler_that_the_task_calls_is_a_hook(tmp_path):
     result, messages = run(Measured, "single", tmp_path)
     assert {row["train_odd"] for row in result.history()} == {0}
-    assert any("but Weft also calls it" in text for text in messages.warnings)
+    assert any("Measured.train_sampler chooses batches" in note for note in messages.plan.notes)
 
 
 class GrowingSampler(Recipe):
@@ -458,13 +456,47 @@ def test_state_that_cannot_be_saved_warns(tmp_path):
     assert any("counts is a ndarray" in text for text in messages.warnings)
 
 
-@allow_warnings("is not used as a hook")
-def test_run_of_an_earlier_version_calls_no_hook(tmp_path):
-    run(LateWrite, "single", tmp_path, steps=2)
-    config = json.loads((tmp_path / "config.json").read_text())
-    del config["task_hooks"]
-    (tmp_path / "config.json").write_text(json.dumps(config))
+class Counting(Recipe):
+    calls = 0
 
-    result, messages = resume(tmp_path)
-    assert_equals_plain_loop(result, Recipe())
-    assert any("after_update is not used" in text for text in messages.warnings)
+    def loss(self, model, batch):
+        self.calls += model.training
+        return super().loss(model, batch) / (1 + self.calls)
+
+
+class DeclaredCounting(Counting):
+    def state_dict(self):
+        return {"calls": self.calls}
+
+    def load_state_dict(self, state):
+        self.calls = state["calls"]
+
+
+def test_a_resume_that_adds_a_state_dict_keeps_the_saved_attributes(tmp_path):
+    expected, _ = run(Counting, "allreduce", tmp_path / "twin")
+    folder = tmp_path / "run"
+    run(Counting, "allreduce", folder, steps=2)
+    replace_task(folder, Counting, DeclaredCounting)
+    resume(folder, steps=4)
+    assert_bit_equal(resume(folder)[0], expected)
+
+
+def test_a_resume_may_add_after_update(tmp_path):
+    run(Recipe, "single", tmp_path, steps=2)
+    replace_task(tmp_path, Recipe, LateWrite)
+    assert_equals_plain_loop(resume(tmp_path)[0], LateWrite())
+
+
+class Batched(Recipe):
+    def train_sampler(self, dataset):
+        return [[0, 1, 2], [3, 4, 5]]
+
+
+@pytest.mark.parametrize("task", [Measured, Batched])
+def test_a_resume_continues_once_an_added_sampler_is_renamed(tmp_path, task):
+    run(Recipe, "single", tmp_path, steps=2)
+    replace_task(tmp_path, Recipe, task)
+    with pytest.raises(Incompatible, match=r"saved without a train_sampler.* Rename"):
+        resume(tmp_path)
+    replace_task(tmp_path, task, Recipe)
+    assert_equals_plain_loop(resume(tmp_path)[0], Recipe())

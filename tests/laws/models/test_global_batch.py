@@ -1,11 +1,9 @@
 """``weft.gather`` and ``SyncBatchNorm`` make a divided batch equal to that of a single process."""
 
-import json
-
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.support.recipes import Recipe, assert_bit_equal, assert_equals_plain_loop, resume, run
+from tests.support.recipes import Recipe, assert_bit_equal, assert_equals_plain_loop, replace_task, resume, run
 from tests.support.tiers import allow_warnings
 from torch import nn
 
@@ -224,15 +222,9 @@ class Local(Recipe):
     norm = nn.BatchNorm1d
 
 
-@allow_warnings("does not synchronize")
-def test_run_of_an_earlier_version_keeps_local_statistics(tmp_path):
-    expected, _ = run(Local, "allreduce", tmp_path / "twin")
-    run(Local, "allreduce", tmp_path / "run", steps=2)
-    path = tmp_path / "run" / "config.json"
-    config = json.loads(path.read_text().replace("Local", "Normalized"))
-    del config["task_hooks"]
-    path.write_text(json.dumps(config))
-
-    result, messages = resume(tmp_path / "run")
-    assert any("does not synchronize" in text for text in messages.warnings)
-    assert_bit_equal(result, expected)
+def test_a_resume_may_start_to_synchronize(tmp_path):
+    run(Local, "allreduce", tmp_path, steps=2)
+    replace_task(tmp_path, Local, Normalized)
+    result, messages = resume(tmp_path)
+    assert messages.plan.choices["hooks"] == "SyncBatchNorm across workers"
+    assert not result.verified["differed"]

@@ -28,9 +28,9 @@ MAX_REPEATS = 10
 FOR_CLIENTS = "Remove train_sampler, and weight the examples in the loss instead."
 
 
-def check_sampler_allowed(task: Task, pattern: Pattern, config: Config) -> None:
+def check_sampler_allowed(task: Task, pattern: Pattern) -> None:
     """Reject the hook without calling it, in a run that has no data or must not show it any."""
-    if not config.task_hooks or find_hook(task, "train_sampler") is None:
+    if find_hook(task, "train_sampler") is None:
         return
     if pattern.workload.has_private_data:
         raise Incompatible(

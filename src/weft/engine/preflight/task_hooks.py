@@ -18,7 +18,7 @@ from weft.engine.side_effects import discard_buffer_writes
 from weft.engine.state.task_hooks import VersionedData, check_unwritten, digest_of, versions_of
 from weft.errors import Incompatible
 from weft.task import Task
-from weft.task_support.members import HOOKS, STATE_HOOKS, double_call_warning, find_hook, tested_names, why_no_hook
+from weft.task_support.members import STATE_HOOKS, defined_hooks, find_hook
 from weft.task_support.progress import set_progress
 
 
@@ -27,23 +27,19 @@ def find_hooks(task: Task, pattern: Pattern, config: Config) -> tuple[list[str],
     name = type(task).__name__
     hooks = []
     warnings = []
-    for hook in HOOKS:
-        why_not = why_no_hook(task, hook)
-        if find_hook(task, hook) is not None:
-            why_not = _why_not_called(hook, pattern, config)
-            if not why_not:
-                hooks.append(hook)
-        is_searched = hook in STATE_HOOKS and not config.task_hooks  # AttributeState covers it in older runs
-        if why_not and hook != "load_state_dict" and not is_searched:
+    for hook in defined_hooks(task):
+        why_not = _why_not_called(hook, pattern, config)
+        if not why_not:
+            hooks.append(hook)
+        elif hook != "load_state_dict":
             warnings.append(f"{name}.{hook} is not used as a hook, because {why_not}.")
     if "after_update" in hooks and (pattern.workload.has_private_data or pattern.workload.has_remote_data):
         check_no_after_update(task)
     tokens = pattern.step_options.micro_tokens
     if tokens and pattern.capabilities.groups_by_length and "example_length" not in hooks:
-        why_not = why_no_hook(task, "example_length") or _why_not_called("example_length", pattern, config)
         raise Incompatible(
-            f"micro_tokens={tokens} needs the hook {name}.example_length, but {why_not or 'the task has none'}. "
-            "Start a run whose task defines example_length(self, example) only for Weft, or use accumulate instead."
+            f"micro_tokens={tokens} needs the hook {name}.example_length, but the task has none. Define "
+            "example_length(self, example), or use accumulate instead."
         )
     return hooks, warnings
 
@@ -58,50 +54,11 @@ def check_no_after_update(task: Task) -> None:
 
 
 def _why_not_called(hook: str, pattern: Pattern, config: Config) -> str:
-    if not config.task_hooks or (hook == "example_length" and not config.groups_lengths):
-        return "an earlier version of Weft started this run"
     if hook == "example_length" and not pattern.capabilities.groups_by_length:
         return f"pattern {config.pattern_name!r} does not group examples by length"
     if hook in STATE_HOOKS and pattern.workload.has_private_data:
         return "checkpoints must not hold private data"
     return ""
-
-
-def drop_hook(task: Task, hooks: list[str], hook: str) -> list[str]:
-    """Remove a method that the task has called itself from ``hooks``. Return a warning if it was there."""
-    if hook not in hooks:
-        return []
-    hooks.remove(hook)
-    return [
-        f"{type(task).__name__}.{hook} is not used as a hook, because the task calls it itself. To keep the hook, let "
-        "the task call a method with another name."
-    ]
-
-
-def settle_sampler(task: Task, hooks: list[str], sampled: list[Any], train: Any, config: Config) -> list[str]:
-    """Drop ``train_sampler`` from ``hooks`` if ``data`` has already applied it. Return any warning.
-
-    Args:
-        sampled: The arguments with which ``data`` has called the method.
-        train: The training set. A sampler for this very set has not been used to select its examples.
-    """
-    if not sampled or "train_sampler" not in hooks:
-        return []
-    is_resumed_with_sampler = config.sampling is not None
-    if is_resumed_with_sampler or any(dataset is train for dataset in sampled):
-        return [double_call_warning(task, "train_sampler")]
-    return drop_hook(task, hooks, "train_sampler")
-
-
-def tested_name_warnings(task: Task) -> list[str]:
-    """Return a warning for each ``getattr`` or ``hasattr`` that may mean either Weft's member or the task's own."""
-    results = {"log": "does not find", "progress": "finds"}
-    return [
-        f"{type(task).__name__} looks up {name!r} with getattr or hasattr, which {result} Weft's self.{name}. Write "
-        f"self.{name} if you mean that one, or give your own attribute a default in the class."
-        for name, result in results.items()
-        if name in tested_names(type(task))
-    ]
 
 
 def initial_state(task: Task, hooks: list[str]) -> str:

@@ -52,7 +52,7 @@ def preflight(request: PreflightRequest) -> Facts:
     task = request.task
     pattern = request.pattern
     config = request.config
-    check_sampler_allowed(task, pattern, config)
+    check_sampler_allowed(task, pattern)
     if pattern.workload.has_remote_data:
         find_hooks(task, pattern, config)  # rejects those that sites cannot call
         return cast(Facts, importlib.import_module(pattern.preflight).facts_without_data(task, pattern, config))

@@ -43,14 +43,14 @@ from weft.engine.preflight.probes.own_collectives import recording_group_queries
 from weft.engine.preflight.probes.unused_methods import near_miss_warnings, unused_method_notes
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import probe_sampler
-from weft.engine.preflight.task_hooks import find_hooks, initial_state, settle_sampler
+from weft.engine.preflight.task_hooks import find_hooks, initial_state
 from weft.engine.preflight.trial_step import describe_moved_parameter
 from weft.engine.task_setup import adapt_model, begin_setup, seed_model
 from weft.errors import Incompatible
 from weft.machine.out_of_memory import begin_phase
 from weft.machine.resource_limits import MemoryLimits, memory_left, memory_limits, usable_cores
 from weft.task import Parameters, PerEpoch
-from weft.task_support.members import recording_sampler_calls, watching_after_update
+from weft.task_support.members import guarding_after_update
 from weft.task_support.progress import LENGTH_FIELDS, read_fields, set_progress
 from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Sample
@@ -76,7 +76,6 @@ class DataSetup(NamedTuple):
     config: Config  # with the sampler's settings
     hooks: list[str]
     hook_warnings: list[str]
-    hooks_called_by_task: set[str]  # grows while the task runs
     samples: list[Sample]
     validation_facts: dict[str, DatasetFact]
     total_steps: int
@@ -139,8 +138,7 @@ def prepare_data(request: PreflightRequest, workspace: Workspace) -> DataSetup:
     pattern = request.pattern
     config = request.config
     workload = pattern.workload
-    called_by_task = set[str]()
-    workspace.stack.enter_context(watching_after_update(task, called_by_task.add))
+    workspace.stack.enter_context(guarding_after_update(task))
     begin_setup(task, workspace.device)
     hooks, hook_warnings = find_hooks(task, pattern, config)
     hook_warnings += near_miss_warnings(task)
@@ -149,8 +147,7 @@ def prepare_data(request: PreflightRequest, workspace: Workspace) -> DataSetup:
     begin_phase("data")
     is_spread = bool(config.hosts) or request.per_host < config.workers
     before = usage_now()
-    with recording_sampler_calls(task) as sampled:
-        data = load_data(task, pattern, config, request.known_indexes, is_spread)
+    data = load_data(task, pattern, config, request.known_indexes, is_spread)
     seconds, cpu_s, nbytes = (now - then for now, then in zip(usage_now(), before, strict=True))
     has_used_gpu = torch.cuda.is_initialized() and torch.cuda.max_memory_allocated() > 0
     cost = DataCost(
@@ -166,7 +163,6 @@ def prepare_data(request: PreflightRequest, workspace: Workspace) -> DataSetup:
     samples = [] if data.indexes else samples_of(data.train, data.first)  # shards are checked by their index
     validation_facts = {} if request.is_private else describe_validation_sets(data)
 
-    hook_warnings += settle_sampler(task, hooks, sampled, data.train, config)
     # The sampler sees an estimate, because it determines the length of an epoch.
     estimate = workload.total_epochs(config.total_steps(data.num_train), data.num_train, config)
     set_progress(task, total_epochs=estimate)
@@ -182,7 +178,6 @@ def prepare_data(request: PreflightRequest, workspace: Workspace) -> DataSetup:
         config=config,
         hooks=hooks,
         hook_warnings=hook_warnings,
-        hooks_called_by_task=called_by_task,
         samples=samples,
         validation_facts=validation_facts,
         total_steps=total_steps,

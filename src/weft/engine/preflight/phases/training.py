@@ -28,7 +28,7 @@ from weft.engine.preflight.probes.global_batch import GatherCalls, check_gather
 from weft.engine.preflight.probes.grouping import GroupingProbe
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.step_cost import LIGHT_BYTES
-from weft.engine.preflight.task_hooks import drop_hook, tested_name_warnings, try_after_update
+from weft.engine.preflight.task_hooks import try_after_update
 from weft.engine.preflight.trial_batches import BatchLimits, TrialBatches, probe_source
 from weft.engine.preflight.trial_evaluation import TrialEvaluation, check_picture
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
@@ -117,9 +117,6 @@ def try_training(
         recomputed = recomputed_bytes(task, model, batch, uses_heap)
 
     # Run what follows a step.
-    hook_warnings = setup.data.hook_warnings
-    if "after_update" in setup.data.hooks_called_by_task:
-        hook_warnings = [*hook_warnings, *drop_hook(task, hooks, "after_update")]
     with stepper.showing_update():
         unsaved_by_hook = try_after_update(task, model, optimizer, pattern, hooks)
     evaluation, gathers = try_evaluation(request, setup, batches, step)
@@ -160,7 +157,7 @@ def try_training(
         loss_gathers=step.gathers,
         written_buffers=written_buffers,
     )
-    warnings = setup_warnings(tried, [*setup.model.warnings, *hook_warnings], workspace.worker_device)
+    warnings = setup_warnings(tried, [*setup.model.warnings, *setup.data.hook_warnings], workspace.worker_device)
     return tried, TrainingFindings(stepper, config_changes, recomputed, unsaved_by_hook, warnings)
 
 
@@ -281,7 +278,7 @@ def setup_warnings(trial: TriedTask, earlier: list[str], worker_device: torch.de
     name = trial.name
     autocast = trial.pattern.step_options.autocast_dtype
     by_page: dict[str, Iterable[str]] = {
-        "recipes": [*earlier, trial.evaluation.warning, *tested_name_warnings(trial.task)],
+        "recipes": [*earlier, trial.evaluation.warning],
         "troubleshooting": [eval_mode_warning(model, name)],
         "equivalence": [
             gradient_hook_warning(model, name, trial.num_local_batches),

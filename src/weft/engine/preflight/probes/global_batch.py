@@ -9,7 +9,6 @@ from torch import Tensor, nn
 
 from weft.config import Config
 from weft.engine.facts import GlobalBatchFacts
-from weft.engine.model.parameters import sync_batch_norm_warning
 from weft.engine.pattern import Pattern
 from weft.engine.step.global_batch.batch_norm import sync_batch_norms
 from weft.errors import Incompatible
@@ -22,8 +21,6 @@ def plan_batch_norm(task: Task, model: nn.Module, pattern: Pattern, config: Conf
     workload = pattern.workload
     is_divided = workload.splits_batches(config.workers) or workload.forms_own_batches
     facts = partial(GlobalBatchFacts, is_divided=is_divided)
-    if not config.task_hooks:
-        return facts(), sync_batch_norm_warning(model, name, config.workers, pattern.capabilities.splits_model)
     if next(sync_batch_norms(task, model), None) is None:
         return facts(), ""
 

@@ -212,7 +212,7 @@ class GroupingProbe:
 
     @preserve_cpu_rng()
     def _advice(self, facts: Facts) -> list[str]:
-        is_possible = self.config.groups_lengths and self.pattern.capabilities.groups_by_length
+        is_possible = self.pattern.capabilities.groups_by_length
         if not is_possible or self.task.collate is None or facts.findings.about_loss or self._why_coupled(facts):
             return []
         with suppress(Exception):  # the task need not accept batches that the run never produces

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from weft.engine.evaluation.pictures import has_picture
 from weft.engine.pattern import Pattern
 from weft.task import Task
-from weft.task_support.members import own_members, uncalled_methods
+from weft.task_support.members import own_members
 
 #: The optional methods, with the names that other frameworks have for them.
 OTHER_NAMES = {
@@ -27,17 +27,17 @@ SIMILARITY = 0.85  # of a misspelled name
 
 
 def near_miss_warnings(task: Task) -> Iterator[str]:
-    """Yield a warning for each method that the task does not call, and whose name resembles one that it lacks."""
-    unused = uncalled_methods(task)
+    """Yield a warning for each public method whose name resembles one that the task lacks."""
     defined = own_members(task)
+    methods = [name for name, member in defined.items() if callable(member) and not name.startswith("_")]
     for meant, others in OTHER_NAMES.items():
         if meant in defined:
             continue
-        misspelled = difflib.get_close_matches(meant, unused, cutoff=SIMILARITY)
-        for name in sorted({*misspelled, *others}.intersection(unused)):
+        misspelled = difflib.get_close_matches(meant, methods, cutoff=SIMILARITY)
+        for name in sorted({*misspelled, *others}.intersection(methods)):
             yield (
                 f"Weft does not call {type(task).__name__}.{name}. If that method is meant for Weft, define {meant} "
-                f"instead (see weft.Task.{meant})."
+                f"instead (see weft.Task.{meant}). Otherwise, start its name with an underscore."
             )
 
 
