@@ -25,7 +25,10 @@ def test_the_tasks_own_methods_are_no_near_misses():
 
         collate = collate_fn
 
-        def _summarize(self, text): ...
+        def summarize(self, text): ...
+
+        def notes(self):
+            return self.summarize("")
 
     assert not list(near_miss_warnings(Mine()))
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import difflib
+import inspect
 from collections.abc import Iterator
 
 from weft.engine.evaluation.pictures import has_picture
@@ -27,9 +28,11 @@ SIMILARITY = 0.85  # of a misspelled name
 
 
 def near_miss_warnings(task: Task) -> Iterator[str]:
-    """Yield a warning for each public method whose name resembles one that the task lacks."""
+    """Yield a warning for each method that the task does not use, and whose name resembles one that it lacks."""
     defined = own_members(task)
-    methods = [name for name, member in defined.items() if callable(member) and not name.startswith("_")]
+    mentioned = {name for member in defined.values() if inspect.isfunction(member) for name in member.__code__.co_names}
+    public = [name for name, member in defined.items() if callable(member) and not name.startswith("_")]
+    methods = [name for name in public if name not in mentioned]
     for meant, others in OTHER_NAMES.items():
         if meant in defined:
             continue
