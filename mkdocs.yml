@@ -109,7 +109,7 @@ nav:
   - Reference:
       - Options: options.md
       - API: api.md
-      - Compatibility and upgrades: compatibility.md
+      - Compatibility: compatibility.md
       - Benchmarks: benchmarks.md
   - Contributing:
       - Adding a pattern: add_a_pattern.md

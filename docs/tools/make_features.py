@@ -55,7 +55,6 @@ def config_of(pattern: Pattern, options: dict[str, Any] | None = None, **setting
         pattern=pattern.name,
         pattern_options=options,
         workers=WORKERS,
-        keys_examples=True,
         **settings,
     )
 

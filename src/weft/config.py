@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import re
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -44,27 +43,6 @@ class PipelineKey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     stages_per_worker: int
     chunks: int
 
-    @classmethod
-    def from_sentence(cls, text: str) -> PipelineKey | None:
-        """Read the sentence that Weft 0.7 and earlier stored as a key. Return None for a form that nothing matches."""
-        found = re.fullmatch(
-            r"([^,]+), (\d+) parts, (\d+) micro-batches( by size)?, (whole backward passes, )?"
-            r"schedule=([^,]+), stages_per_worker=(\d+), chunks=(\d+)",
-            text,
-        )
-        if found is None:
-            return None
-        return cls(
-            layout=found[1],
-            num_items=int(found[2]),
-            microbatches=int(found[3]),
-            is_by_size=bool(found[4]),
-            has_whole_backward=bool(found[5]),
-            schedule=found[6],
-            stages_per_worker=int(found[7]),
-            chunks=int(found[8]),
-        )
-
 
 class PipelineChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
     """The pipeline schedule and stage boundaries chosen for a run.
@@ -77,12 +55,6 @@ class PipelineChoice(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_f
     stages_per_worker: int
     items: list[int]  # the number of items in each stage
     why: str
-    of: str = ""  # the key of an older run, until it has been read
-
-    def __post_init__(self) -> None:
-        if self.of:
-            msgspec.structs.force_setattr(self, "key", PipelineKey.from_sentence(self.of))
-            msgspec.structs.force_setattr(self, "of", "")
 
 
 class Measurements(
@@ -123,7 +95,6 @@ class AutoLayout(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     hosts: list[int] = []  # the workers on each of the hosts for which it was chosen; empty until it is
     step_s: float = 0.0  # its predicted step time, or 0 if the options have changed since
     failed: dict[str, str] = {}  # the layouts and switches that have failed, with the reason
-    may_switch: bool = False  # during training; a layout that an earlier release has chosen stays
     idle: list[int] = []  # the positions of the hosts that it does not use
     speeds: list[float] = []  # of the workers for which it was planned; only their ratios have a meaning
     switches: list[Switch] = []  # of all launches
@@ -153,11 +124,16 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 TASK_SAMPLER = "train_sampler"  # the "partition" in the saved position of such a sampler
+MARKED = "weft/marked"  # the key of a stream's saved state and its mark
+#: A core needs several milliseconds to train on this many bytes of parameters and activations, while a micro-batch or a
+#: gathered block has a fixed cost of one or two.
+GRAIN_BYTES = 4 << 20
 
 
 class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The complete settings of a run."""
 
+    format: Literal[2] = 2  # storage/migrations.py reads the earlier ones
     task: TaskRef
     pattern: str  # a built-in name, or a reference to a class
     pattern_options: dict[str, Any] = {}
@@ -213,29 +189,20 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     sampling: Sampling | None = None  # filled in by Weft if the task has a sampler
     # The smallest size for which model parallelism makes another micro-batch, or gathers a model block by block. It is
     # stored because it changes the order of summation. 0 splits regardless of size.
-    grain_bytes: int = 0
+    grain_bytes: int = GRAIN_BYTES
 
     # See job/fitted_settings.py.
     defaulted: list[str] = []  # the settings that have a value here although the user has not set them
     fitted: list[str] = []  # those that Weft has changed to fit the run in memory
 
-    # See COMPATIBILITY_FLAGS.
-    gathers_bf16: bool = False
-    keys_examples: bool = False
-    computes_order: bool = False
-    task_hooks: bool = False
-    groups_lengths: bool = False
-    counts_rows: bool = False
-    casts_under_autocast: bool = False
-    reduces_chunks: bool = False
     # The order in which the gradients become ready, as ranges of parameter indices, such as "9-2 0 1". It is None until
     # a preflight of ``allreduce`` has recorded it.
-    gradient_order: str | None = ""
-    spreads_tables: bool = False
-    casts_grouped_products: bool = False
+    gradient_order: str | None = None
     # Whether the validation batches are the same for any number of workers. It is None until a preflight has found out
     # if the loss compares examples.
-    fixes_validation_batches: bool | None = False
+    fixes_validation_batches: bool | None = None
+    # What has changed in Weft since the run last trained. Its next resume reports and clears these (see migrations.py).
+    upgrades: list[str] = []
 
     @property
     def pattern_name(self) -> str:
@@ -251,7 +218,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         """The positions of the hosts that ``--pattern auto`` does not use."""
         if self.auto is None or self.workers == self.auto.workers:
             return ()
-        return tuple(self.auto.idle or range(1, len(self.auto.hosts)))  # earlier releases always used the first
+        return tuple(self.auto.idle)
 
     @property
     def is_on_one_host(self) -> bool:
@@ -307,34 +274,6 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return max(1, round((self.epochs or 1) * self.steps_per_epoch(num_examples)))
 
 
-#: Flags for the changes to Weft that affect a run's results, with their values for a new run. A flag is off if the
-#: stored config.json lacks it, so a resumed run keeps the behavior that it started with.
-COMPATIBILITY_FLAGS: dict[str, Any] = {
-    # Under autocast, sharded parameters are gathered in bfloat16 instead of float32.
-    "gathers_bf16": True,
-    # The random numbers of loading are keyed by example, instead of coming from the worker's generator.
-    "keys_examples": True,
-    # The order of a large dataset is computed on demand, instead of being stored as a permutation.
-    "computes_order": True,
-    # The task's optional hooks are called, and SyncBatchNorm synchronizes.
-    "task_hooks": True,
-    # example_length is one of those hooks.
-    "groups_lengths": True,
-    # A pipeline's default number of micro-batches also depends on the rows of its activations.
-    "counts_rows": True,
-    # Tensors keep any dtype that autocast accepts, instead of being cast beforehand.
-    "casts_under_autocast": True,
-    # Under int8, qsgd and sign, each rank reduces one chunk instead of all-gathering everything.
-    "reduces_chunks": True,
-    # Buckets follow the recorded order of the gradients, instead of the reverse order of the parameters.
-    "gradient_order": None,
-    # Under ps, every server holds a part of each large table, and the gradients of a row are summed in their order.
-    "spreads_tables": True,
-    # Autocast covers the grouped matrix products of a mixture of experts, instead of leaving them in float32.
-    "casts_grouped_products": True,
-    # A loss that compares examples is validated on whole batches, instead of on each worker's own examples.
-    "fixes_validation_batches": None,
-}
 _NOT_SETTINGS = {
     "task",
     "pattern",
@@ -349,7 +288,10 @@ _NOT_SETTINGS = {
     "grain_bytes",
     "defaulted",
     "fitted",
-    *COMPATIBILITY_FLAGS,
+    "format",
+    "gradient_order",
+    "fixes_validation_batches",
+    "upgrades",
 }
 #: Fields that a user sets by the same name, as an option of a command or an argument of ``weft.run``.
 SETTING_NAMES = tuple(name for name in Config.__struct_fields__ if name not in _NOT_SETTINGS)

@@ -58,7 +58,6 @@ class LayoutPlan(msgspec.Struct, frozen=True, kw_only=True):
     job_s: float  # the time of all remaining steps, validations and saves
     memory_bytes: int  # of one worker; 0 if it has had no preflight, so that the times are lower bounds
     fits: bool
-    is_timed: bool = False  # an earlier release has measured step_s in a trial
 
 
 class Decision(msgspec.Struct, frozen=True, kw_only=True):

@@ -31,8 +31,8 @@ class OwnLink(Link):
             setattr(self, name, getattr(link, name))
 
 
-def buffers_on(link, codec, reduces_chunks=True):
-    return make_buffers(dict(DotProduct().named_parameters()), link, codec, seed=0, reduces_chunks=reduces_chunks)
+def buffers_on(link, codec):
+    return make_buffers(dict(DotProduct().named_parameters()), link, codec, seed=0)
 
 
 def summed(flat, term, step):
@@ -136,7 +136,7 @@ def test_the_sum_and_the_residuals_add_up_to_the_inputs_for_odd_shapes(codec, dt
     params = {str(shape): torch.zeros(shape, dtype=dtype) for shape in shapes}
 
     def fn(link):
-        flat = make_buffers(params, link, codec, seed=0, reduces_chunks=True)
+        flat = make_buffers(params, link, codec, seed=0)
         (part,) = flat.parts
         assert part.feedback.chunked
         term = noise(link.rank)[: len(flat.buffers[0])]
@@ -153,7 +153,7 @@ def test_bytes_through_uneven_hosts_are_as_predicted():
 
     sent = on_ranks(hierarchical(UNEVEN_HOSTS), 6, fn).mean()
     params = [ParamFact(f"{m}", (m, n), "float64", 8 * m * n, trainable=True, sparse=False) for m, n in SHAPES]
-    plan = CompressionPlan("sign", params, OptimizerFacts(), UNEVEN_HOSTS, reduces_chunks=True)
+    plan = CompressionPlan("sign", params, OptimizerFacts(), UNEVEN_HOSTS)
     assert float(sent) == pytest.approx(plan.bytes_sent(0, 6, cost.ring_all_reduce_bytes, "hierarchical"), abs=1)
 
 

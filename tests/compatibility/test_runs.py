@@ -1,6 +1,7 @@
-"""Runs that a release stopped open, and resume to the parameters that the release itself reached."""
+"""Runs that a release stopped open and continue. Without a notice, they reach the parameters that it reached."""
 
 import json
+import math
 import os
 import shutil
 
@@ -12,6 +13,7 @@ from tests.support.command_line import weft_command
 from tests.support.machines.ssh_hosts import ssh_hosts
 from tests.support.machines.ssh_runs import output_of
 from tests.support.reference import distance
+from tests.support.upgrades import notices_in
 
 import weft
 from weft.events import read_events
@@ -19,8 +21,8 @@ from weft.events import read_events
 pytestmark = pytest.mark.multiprocess
 
 #: One run per format and kind of checkpoint file: format 1, the slices and frozen weights of format 2, format 3,
-#: a task's declared state, the folder of a joined peer, sliced embedding tables, settings fitted to the memory, and
-#: an automatic layout.
+#: a task's declared state, the folder of a joined peer, sliced embedding tables, settings fitted to the memory,
+#: an automatic layout, experts that stay in place, and a switch of the layout.
 ON_EVERY_COMMIT = {
     ("0.1.0-8b96ea8", "allreduce"): pytest.mark.smoke,
     ("0.1.0-24115124", "sharded"): pytest.mark.ci,
@@ -31,13 +33,17 @@ ON_EVERY_COMMIT = {
     ("0.6.0-c8f07f8b", "tables"): pytest.mark.ci,
     ("0.6.0-c8f07f8b", "fitted"): pytest.mark.ci,
     ("0.7.0-5cc36fb0", "auto"): pytest.mark.ci,
+    ("0.8.0-cd15b3f6", "routed"): pytest.mark.ci,
+    ("0.8.0-cd15b3f6", "switched"): pytest.mark.ci,
 }
-OTHER_CASES = ("frozen", "stateful", "peer", "tables", "fitted", "auto", "outermost", "experts", "coupled")
-#: This case trains in float32. With products in bfloat16, it would be about 1e-3 away.
-TOLERANCES = {"experts": 1e-5}
+OTHER_CASES = "frozen stateful peer tables fitted auto switched outermost experts routed coupled"
+#: These train under autocast, which has covered their products since 0.8.0.
+TOLERANCES = {("0.7.0-5cc36fb0", "experts"): 4e-3, ("0.8.0-cd15b3f6", "experts"): 1e-5}
+#: The only runs that a resume tells of a change.
+NOTICES = {("0.7.0-5cc36fb0", "auto"): "may now switch", ("0.7.0-5cc36fb0", "coupled"): "validated on whole batches"}
 RUNS = [
     pytest.param(path.parent.name, case, marks=ON_EVERY_COMMIT.get((path.parent.name, case), ()))
-    for case in (*cases.PATTERN_OPTIONS, *OTHER_CASES)
+    for case in (*cases.PATTERN_OPTIONS, *OTHER_CASES.split())
     for path in sorted(RELEASES.glob(f"*/{case}"))
 ]
 
@@ -58,31 +64,38 @@ def check_resumed(events_file, stored_run):
 def check_parameters(run, release, case, folder):
     weft_command("export", run, "--output", "final.safetensors", cwd=folder, check=True)
     expected = load_file(expected_file(release, f"{case}.safetensors"))
-    assert distance(load_file(folder / "final.safetensors"), expected) <= TOLERANCES.get(case, TOLERANCE)
+    assert distance(load_file(folder / "final.safetensors"), expected) <= TOLERANCES.get((release, case), TOLERANCE)
 
 
 @pytest.mark.parametrize(("release", "case"), RUNS)
-def test_a_stored_run_opens_and_resumes(tmp_path, release, case):
+def test_a_stored_run_opens_and_resumes(tmp_path, monkeypatch, release, case):
+    monkeypatch.setattr("weft.driver.supervision.pace_meter.MIN_SAMPLE_S", math.inf)  # a busy machine causes no switch
     run = restore(release, case, tmp_path)
     for command in (["ckpt", "verify"], ["report"], ["resume"]):
         weft_command(*command, str(run), check=True)
     check_resumed(run / "events.jsonl", RELEASES / release / case)
     check_parameters(str(run), release, case, tmp_path)
+    notice = NOTICES.get((release, case))
+    assert [notice in text for text in notices_in(run)] == [True] * bool(notice)
 
     # The parameters do not show whole tables, a batch without micro-batches, another axis order or the validation.
     result = json.loads((run / "result.json").read_text())
     config = json.loads((run / "config.json").read_text())
+    assert list(result["verified"]["differed"]) == ["divided_batch"] * (case == "coupled")
     if case == "tables":
         assert len(list(max(run.glob("checkpoints/step-*")).glob("slices-*"))) == 2
     if case == "fitted":
         assert result["fitted"] == {"pattern_options": {"accumulate": 2}}
-    if case == "auto":
+    if case in ("auto", "switched"):
         assert config["pattern"] == config["auto"]["name"] == "pipeline"
-        assert not config["auto"]["may_switch"]
+    if case == "switched":
+        assert [(each["step"], each["to"]) for each in result["layout"]["switches"]] == [(5, "pipeline")]
+    if case == "routed":
+        assert config["pattern_options"]["experts"] == 2
     if case == "outermost":
         assert config["pattern_options"]["outermost"] == "pipeline"
-    if case == "coupled":
-        assert result["loss"] == pytest.approx(expected_json(release, case)["loss"], rel=TOLERANCE)
+    if case == "coupled":  # every release has reached the same parameters
+        assert result["loss"] == pytest.approx(expected_json("0.8.0-cd15b3f6", case)["loss"], rel=TOLERANCE)
 
 
 @pytest.mark.parametrize("release", releases_with("bucket", {"0.1.0-24115124": "ci"}))

@@ -79,10 +79,9 @@ def test_a_rank_keeps_its_random_shard(low_threshold):
     assert all(sampler.companion(index) in set(first) - {index} for index in first)
 
 
-@pytest.mark.parametrize(("size", "computes_order"), [(100, True), (203, False)])
-def test_smaller_datasets_and_older_runs_keep_their_order(low_threshold, size, computes_order):
-    order = Sampler(size, size, 0, 1, 5, computes_order=computes_order).next().indices
-    assert np.array_equal(order, keyed(5, "epoch", 0).permutation(size))
+def test_smaller_datasets_have_a_stored_order(low_threshold):
+    order = Sampler(100, 100, 0, 1, 5).next().indices
+    assert np.array_equal(order, keyed(5, "epoch", 0).permutation(100))
 
 
 def test_the_order_that_checkpoints_refer_to_is_unchanged():

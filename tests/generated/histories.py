@@ -15,6 +15,7 @@ from tests.generated.layouts import PATTERNS
 from tests.generated.models import MODELS
 from tests.generated.runs import Run, Setup
 from tests.support.machines.measured_steps import forced_switch
+from tests.support.upgrades import store_as_format_1
 
 import weft
 from weft.finished_run.checkpoint_pruning import prune_run
@@ -49,6 +50,12 @@ def exhausted(run: Run, step: int) -> None:
 
 def stopped(run: Run, step: int) -> None:
     run.start(stop_at=step)
+    run.resume()
+
+
+def upgraded(run: Run, step: int) -> None:
+    run.start(stop_at=step)
+    store_as_format_1(run.folder)
     run.resume()
 
 
@@ -182,6 +189,7 @@ HISTORIES = [
         never=("recompute", "zero_bubble", "step10"),
     ),
     History("stop", stopped),
+    History("upgrade", upgraded),
     # Another layout has other random numbers and other readers, which only a change by the user can reproduce.
     History(
         "switch",

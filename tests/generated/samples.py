@@ -11,7 +11,7 @@ CI = [
     # Three workers reduce chunks.
     "wide,int8,workers3",
     # A split model saves no attributes besides the hook's settings.
-    "hook_settings,sharded,stop",
+    "hook_settings,sharded,upgrade",
 ]
 
 FULL = [

@@ -9,9 +9,10 @@ from weft.config import TaskRef
 from weft.job.task_digest import code_of, version_of
 from weft.job.task_loading import load_class
 from weft.sites.server_model import describe_task
+from weft.storage.migrations import RELEASED_DIGESTS, equivalent_digests
 from weft.tasks import TASKS
 from weft.tasks.fraud import Fraud
-from weft.tasks.identity import IDENTITIES, RELEASED_DIGESTS, equivalent_digests, identity_of
+from weft.tasks.identity import IDENTITIES, identity_of
 
 SUBCLASS = "import weft.tasks.fraud\n\nclass Fraud(weft.tasks.fraud.Fraud):\n    rate = {}\n"
 

@@ -108,9 +108,8 @@ class Sampler(ResumableSampler):
     interleaved in proportion to their sizes so that they end together, which can leave a rank with an empty local
     batch.
 
-    With ``computes_order``, more than ``MAX_STORED_EXAMPLES`` examples take no memory under ``Shuffle`` and ``Random``.
-    After a change of the world size, such ``Random`` shards apply from the next epoch, and the rest of the current one
-    is divided evenly.
+    More than ``MAX_STORED_EXAMPLES`` examples take no memory under ``Shuffle`` and ``Random``. After a change of the
+    world size, such ``Random`` shards apply from the next epoch, and the rest of the current one is divided evenly.
 
     Raises DataError if there are more ranks than examples, or if the data cannot be partitioned.
     """
@@ -125,21 +124,19 @@ class Sampler(ResumableSampler):
         partitioner: Partitioner = Shuffle(),  # noqa: B008  (frozen)
         labels: npt.ArrayLike | None = None,
         keys: npt.ArrayLike | None = None,
-        computes_order: bool = True,
     ) -> None:
         super().__init__(num_examples, batch, rank, world, seed, str(partitioner))
         check_shards(num_examples, world)
         self.partitioner = partitioner
         self._labels = labels
         self._keys = keys
-        self._computes_order = computes_order
         self._owner = self._owners(world)
         self._bounds: Sequence[int] = range(world + 1)  # relative start of each rank's part of a global batch
         self._order: Indices | ComputedOrder | None = None  # of the current segment, arranged lazily
 
     @property
     def _is_computed(self) -> bool:
-        return self._computes_order and has_computed_order(self.num_examples, self.partitioner)
+        return has_computed_order(self.num_examples, self.partitioner)
 
     def next(self) -> Draw:
         if self._order is None:

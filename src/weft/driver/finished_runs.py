@@ -54,13 +54,19 @@ def reopen(folder: RunFolder, config: Config, resumed_at: int) -> None:
         return
 
     # A checkpoint after ``resumed_at`` is lost, and the run may save another model at its step.
-    folder.keep_finished(*(step for step in (result["steps"], result.get("best_step", 0)) if 0 < step <= resumed_at))
+    protect(folder, config, [step for step in (result["steps"], result.get("best_step", 0)) if step <= resumed_at])
+    for claim in folder.claims:
+        (claim.url / RESULT).unlink()
+    if config.copy_folder:
+        Path(config.copy_folder, RESULT).unlink(missing_ok=True)
+    (folder.path / RESULT).unlink()
+
+
+def protect(folder: RunFolder, config: Config, steps: list[int]) -> None:
+    """Protect the checkpoints of ``steps`` from --keep, in all places that store the run. Step 0 has none."""
+    folder.keep_finished(*filter(None, steps))
     for claim in folder.claims:
         if holds_run(claim.url):
             (claim.url / FINISHED).write_bytes((folder.path / FINISHED).read_bytes())
-        (claim.url / RESULT).unlink()
     if config.copy_folder:
-        copy = RunFolder(Path(config.copy_folder))
-        copy.keep_finished(*finished_steps(folder.path))
-        (copy.path / RESULT).unlink(missing_ok=True)
-    (folder.path / RESULT).unlink()
+        RunFolder(Path(config.copy_folder)).keep_finished(*finished_steps(folder.path))

@@ -26,6 +26,7 @@ from weft.resilience.checkpoint_folder import Manifest, Part, list_checkpoints, 
 from weft.resilience.disk import writing
 from weft.storage.atomic import temporary_path
 from weft.storage.bounded_json import decode_json
+from weft.storage.migrations import read_config
 from weft.storage.run_files import entry_of
 from weft.storage.run_folder import CHECKPOINTS, CONFIG, ORIGIN, RESULT, STORED_ENTRIES, RunFolder
 from weft.storage.stores import RemoteStore
@@ -158,7 +159,7 @@ def fetch_run(
     # A copy has the settings for its own host, so those about machines come from the command.
     origin = folder.origin()
     folder.write(ORIGIN, replace(origin, surroundings=replace(origin.surroundings, folder=here())))
-    stored = decode_json(fetch_file(source, CONFIG, folder).read_bytes(), Config)
+    stored = read_config(fetch_file(source, CONFIG, folder).read_bytes())
     names = [*ON_ONE_HOST, *(["pattern"] if is_reference(stored.pattern) else [])]
     task = config.task.with_options_of(stored.task)
     folder.write_config(replace(stored, task=task, **{name: getattr(config, name) for name in names}))

@@ -26,7 +26,7 @@ from weft.clusters.launchers import launched_by
 from weft.config import Config
 from weft.driver import equivalence_check
 from weft.driver.bucket_connection import connected
-from weft.driver.finished_runs import reopen
+from weft.driver.finished_runs import protect, reopen
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.parent_run import ParentCheckpoint, find_parent, find_retained, retain
@@ -223,6 +223,7 @@ def continue_run(
     # Only numbers are pinned, because a default path may depend on the machine.
     numbers = {name: value for name, value in origin.record.task_options.items() if isinstance(value, int | float)}
     config = msgspec.structs.replace(config, pinned_options=numbers if is_restart else {})
+    config = msgspec.structs.replace(config, upgrades=[])  # the review reports them from the stored config
     with folder.locked(), interrupts:
         return plan_and_supervise(
             config, folder, session, observer, interrupts, origin, resumes=True, notes=notes, is_restart=is_restart
@@ -346,6 +347,8 @@ def plan_and_supervise(
 
         # Store the settings. Until here, an error leaves a resumed run as it was.
         reopen(folder, config, checkpoint.step if checkpoint else 0)
+        if prepared.changes.protected:
+            protect(folder, config, prepared.changes.protected)
         is_chosen = config.auto is not None or "pattern" in prepared.config.fitted
         _store_settings(folder, prepared, origin, prepared.config.pattern if is_chosen else config.pattern)
 

@@ -8,6 +8,8 @@ from weft.clusters.agents.versions import digest_of, versions
 from weft.config import Config, is_reference
 from weft.job.task_digest import file_of, main_file
 
+LEFT_OUT = ("task", "defaulted", "fitted", "format", "upgrades")
+
 
 def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, str]:
     """Return a dict of strings that separately started processes compare to check that they run the same job.
@@ -16,7 +18,7 @@ def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, st
     a hash of their content, because their paths may differ between hosts.
     """
     fields = msgspec.to_builtins(config, enc_hook=str)
-    settings = {name: repr(value) for name, value in fields.items() if name not in ("task", "defaulted", "fitted")}
+    settings = {name: repr(value) for name, value in fields.items() if name not in LEFT_OUT}
     settings["auto"] = repr(config.auto is not None)  # its number of workers may change
     files = [main_file(config.task)]
     if is_reference(config.pattern):

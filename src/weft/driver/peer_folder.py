@@ -36,6 +36,7 @@ from weft.storage.known_peers import remember_peers
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RESULT, RunFolder
 from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
+from weft.utils.run_origin import changed_since
 
 #: The settings that belong to the machine that has chosen them. A peer never takes them from another one.
 MACHINE_SETTINGS = (
@@ -117,7 +118,12 @@ class PeerFolder(contextlib.ExitStack):
                     f"{self.swarm.step}, so this machine has trained apart from them. Choose another --run-dir."
                 )
             with contextlib.suppress(CheckpointError):
-                return Scores.saved_in(read_encoded_manifest(path).meta)
+                meta = read_encoded_manifest(path).meta
+                saved = Scores.saved_in(meta)
+                scores = saved.after_changes(changed_since(self.swarm.origin.revisions, meta.get("revision", 0)))
+                if saved.best and not scores.best:
+                    folder.keep_finished(saved.best.step)
+                return scores
         return Scores()
 
     def _lock(self) -> None:

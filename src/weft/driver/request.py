@@ -12,7 +12,7 @@ from weft.clusters import HOSTS, PRELOAD, WITH_AGENTS, pick_cluster
 from weft.clusters.base import Cluster, Session
 from weft.clusters.host_list import format_hosts, parse_env, parse_hosts
 from weft.codecs.spec import AUTO
-from weft.config import COMPATIBILITY_FLAGS, Config, TaskRef, is_reference
+from weft.config import GRAIN_BYTES, Config, TaskRef, is_reference
 from weft.data.partition import parse as parse_partitioner
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
@@ -29,10 +29,6 @@ from weft.user_code.importing import check_not_imported
 
 if TYPE_CHECKING:
     from weft.task import Task
-
-#: ``Config.grain_bytes`` of a new run. A core needs several milliseconds to train on this many bytes of parameters and
-#: activations, while a micro-batch or a gathered block has a fixed cost of one or two.
-GRAIN_BYTES = 4 << 20
 
 
 def make_config(
@@ -74,7 +70,6 @@ def make_config(
         defaulted=defaulted,
         cluster=place.name,
         grain_bytes=GRAIN_BYTES,
-        **COMPATIBILITY_FLAGS,
         **settings,
     )
 
@@ -161,7 +156,6 @@ def make_probe_config(
         pattern="allreduce",
         pattern_options={"compress": AUTO},
         cluster=cluster.name,
-        reduces_chunks=True,
         **settings | layout(cluster, workers, settings),
     )
     validation.check(config)

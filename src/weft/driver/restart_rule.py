@@ -6,7 +6,7 @@ from enum import IntEnum, auto
 from typing import NamedTuple
 
 from weft.driver.run_content import changed_values, compare
-from weft.tasks.identity import equivalent_digests
+from weft.storage.migrations import equivalent_digests
 from weft.utils.run_origin import Origin, RunContent
 
 TASK_OPTIONS = "task options"  # an entry of ``Origin.command``

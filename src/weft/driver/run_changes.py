@@ -5,23 +5,28 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import msgspec
 
 from weft.config import TASK_SAMPLER, Config
+from weft.data.partition import parse as parse_partitioner
+from weft.data.sampler import has_computed_order
 from weft.driver.finished_runs import check_longer
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.run_content import compare, content_of
 from weft.engine.facts import Facts, ModelFacts
 from weft.errors import Incompatible
 from weft.job.pattern_references import earlier_pattern
-from weft.storage.run_folder import RunFolder
-from weft.tasks.identity import equivalent_digests
+from weft.patterns.registry import pattern_of
+from weft.resilience.inventory import best_step_of
+from weft.storage.migrations import Traits, earlier_hooks, equivalent_digests, notices
+from weft.storage.run_folder import PLAN, RunFolder
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import Origin, RunContent, changed_since
-from weft.utils.run_record import OPTION, SCHEDULER, RunRecord
+from weft.utils.run_record import OPTION, SCHEDULER, SCORING, UPGRADE, RunRecord
 
 #: What ``-t`` may have changed in a run without a record. Other entries of a parameter group may be state.
 COMMON_HYPERPARAMETERS = (
@@ -50,8 +55,9 @@ class Changes:
         record: The updated record.
         hyperparameters: The names of the values that override the checkpoint's, including ``SCHEDULER``.
         notes: A description for the plan.
-        warnings: The changes that have no effect.
+        warnings: The changes that have no effect, and those that the user has not asked for.
         content: What a restarted job trains, if that differs from what its run started with.
+        protected: The steps of the checkpoints that pruning must keep from now on.
     """
 
     record: RunRecord
@@ -59,6 +65,7 @@ class Changes:
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
     content: RunContent | None = None
+    protected: list[int] = field(default_factory=list)
 
     def applied_to(self, origin: Origin) -> Origin:
         revisions = list(origin.revisions)
@@ -124,6 +131,7 @@ def changes_since(
         changes = Changes(msgspec.structs.replace(old, code=new.code))
     else:
         changes = find_changes(old, new, facts, has_options=config.task.options != previous.task.options)
+    add_upgrades(changes, checkpoint, folder, msgspec.structs.replace(config, upgrades=previous.upgrades), facts)
     adopted = changed_since(changes.applied_to(origin).revisions, checkpoint.revision)
     changes.notes += schedule_notes(adopted, new, facts, checkpoint)
     if "state_dict" in facts.task.hooks and checkpoint.world != config.workers:
@@ -131,6 +139,43 @@ def changes_since(
     if origin.record.task_version != new.task_version:
         add_overridden_values(changes, origin.initial_values, facts.model)
     return changes
+
+
+def add_upgrades(
+    changes: Changes, checkpoint: NewestCheckpoint, folder: RunFolder, config: Config, facts: Facts
+) -> None:
+    """Report what a run that last trained with an earlier release now does differently."""
+    if not config.upgrades:
+        return
+    found = notices(config, traits_of(folder, config, facts))
+    changes.warnings += [with_page(text, "compatibility") for text in found.values()]
+    if found or "witness" in config.upgrades:
+        changes.hyperparameters.append(UPGRADE)
+    if "dtypes" in found:
+        changes.protected.append(checkpoint.step)
+    if "validation" in found:
+        changes.protected.append(best_step_of(Path(checkpoint.path)))
+        changes.hyperparameters.append(SCORING)
+        if facts.task.schedule_metric:
+            changes.hyperparameters.append(SCHEDULER)
+
+
+def traits_of(folder: RunFolder, config: Config, facts: Facts) -> Traits:
+    pattern = pattern_of(config)
+    loading = facts.loading
+    has_global_batches = not pattern.workload.forms_own_batches
+    has_own_order = has_global_batches and not (loading.is_stream or facts.data.sampling or facts.data.indexes)
+    is_large = has_computed_order(facts.data.train_examples or 0, parse_partitioner(config.partition))
+    overlaps_by_default = facts.machines.between_hosts or facts.machines.device == "cuda"
+    earlier = earlier_hooks(folder.path / PLAN)
+    return Traits(
+        new_hooks=[hook for hook in facts.features if hook not in earlier],
+        loads_randomly=has_global_batches and (loading.seeding != "when needed" or loading.is_batch_random),
+        computes_order=has_own_order and is_large,
+        keeps_dtypes=pattern.step_options.uses_autocast and bool(facts.model.casting.model),
+        fixes_validation_batches=bool(facts.findings.needs_fixed_validation),
+        may_overlap=overlaps_by_default or config.pattern_options.get("overlap") == "on",
+    )
 
 
 def add_overridden_values(changes: Changes, before: Mapping[str, str], model: ModelFacts) -> None:

@@ -377,6 +377,16 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     loading: LoadingFacts = LoadingFacts()
     family: Mapping[str, Any] = {}  # the encoded ``FamilyFacts``, by class name
 
+    @property
+    def features(self) -> list[str]:
+        """The task's hooks, and its ways to compute across the workers."""
+        features = list(self.task.hooks)
+        if self.global_batch.gathers:
+            features.append("weft.gather")
+        if self.global_batch.batch_norm == "global":
+            features.append("SyncBatchNorm across workers")
+        return features
+
     @cached_property
     def _decoded_family(self) -> dict[type, FamilyFacts]:
         return {}

@@ -240,6 +240,4 @@ def why_no_loaders(config: Config, pattern: Pattern) -> str:
     """Return why the run cannot use loader processes for any task, or "" if it can."""
     if pattern.workload.why_no_loaders:
         return pattern.workload.why_no_loaders
-    if config.cluster == "inprocess":
-        return "the workers of this cluster are threads"
-    return "" if config.keys_examples else "this run keeps the random numbers of the Weft version that started it"
+    return "the workers of this cluster are threads" if config.cluster == "inprocess" else ""

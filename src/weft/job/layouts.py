@@ -218,7 +218,7 @@ def undecided(config: Config, options: Mapping[str, Any], workers: int) -> Confi
     """
     check_exact(options)
     switches = config.auto.switches if config.auto else []
-    auto = AutoLayout(options=dict(options), workers=workers, may_switch=True, switches=switches)
+    auto = AutoLayout(options=dict(options), workers=workers, switches=switches)
     config = replace(config, auto=auto)
     errors = []
     for layout in layouts_for([workers]):

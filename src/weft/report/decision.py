@@ -34,7 +34,7 @@ def _outcome(layout: LayoutPlan) -> str:
     job, step = format_seconds(layout.job_s), format_seconds(layout.step_s)
     if not layout.memory_bytes:
         return f"at least {job}, {step} per step"
-    text = f"{job}, {step} per step{' in a trial' * layout.is_timed}, {format_bytes(layout.memory_bytes)} per worker"
+    text = f"{job}, {step} per step, {format_bytes(layout.memory_bytes)} per worker"
     return text if layout.fits else f"{text}, which may not fit"
 
 

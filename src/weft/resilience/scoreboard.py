@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -15,6 +15,7 @@ import msgspec
 from weft.config import Config
 from weft.errors import ConfigError
 from weft.utils.name_lists import counted
+from weft.utils.run_record import SCORING
 
 KEEP_BEST = "--keep-best"
 STOP_EARLY = "--stop-early"
@@ -59,6 +60,10 @@ class Scores(msgspec.Struct, frozen=True):
     @classmethod
     def saved_in(cls, meta: Mapping[str, Any]) -> Scores:
         return msgspec.convert(meta.get(SCORES, {}), cls)
+
+    def after_changes(self, changed: Collection[str]) -> Scores:
+        """Return the scores that a run continues with, given the revisions since they were saved."""
+        return Scores(self.step, self.metrics) if SCORING in changed else self
 
 
 def none_to_nan(metrics: Mapping[str, float | None]) -> dict[str, float]:

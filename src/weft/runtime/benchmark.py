@@ -226,7 +226,7 @@ def measure_codec(
         ExchangeOption, compress=compress, bytes_sent=bytes_sent, overlap_share=overlap_share, overlap_s=overlap_s
     )
     buckets = pattern.costs.buckets(facts, config, request.transport)
-    if compress == NONE or not (plan := CompressionPlan.of_gradients(compress, facts, config)).large:
+    if compress == NONE or not (plan := CompressionPlan.of_gradients(compress, facts)).large:
         count = max(1, len(buckets))
         return option(rounds=rounds(request, [sum(facts.model.gradient_bytes.values()) // count] * count))
     large = [(p.name, p.shape) for p in plan.large]

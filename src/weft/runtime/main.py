@@ -421,5 +421,5 @@ def scoreboard_of(job: Job, pattern: Pattern, resume: Resume | None) -> Scoreboa
     if job.joins is not None:
         board.restore(job.joins.scores)
     elif resume is not None:
-        board.restore(Scores.saved_in(resume.meta))
+        board.restore(Scores.saved_in(resume.meta).after_changes(resume.changed))
     return board

@@ -29,6 +29,7 @@ from weft.resilience.checkpoint.store import stored_model
 from weft.resilience.checkpoint_files import folder_store
 from weft.resilience.checkpoint_folder import checked_manifest
 from weft.storage.bucket import BucketPath, Location
+from weft.storage.migrations import upgrade_common_part
 from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import changed_since
 from weft.utils.urls import is_url
@@ -88,6 +89,7 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         is_lazy = pattern.capabilities.splits_model or bool(tables) or (was_split and INNER in lost)
         lazy = checkpoint.LARGE_STATE if is_lazy else (TASK_STATE,)
         loaded = load(only=only, lazy=(*lazy, HOST_RANDOM))
+        upgrade_common_part(loaded.parts[COMMON_PART], loaded.meta)
         parts = without_task_states(loaded.parts)
 
         # Select this rank's entries of the common part.

@@ -205,7 +205,7 @@ def codec_warnings(config: Config, facts: Facts, transport: str) -> list[str]:
     if not any(p.trainable and is_compressed(p.shape) for p in facts.model.params):
         return [f"{describe_pattern(config)}: {TOO_SMALL}."]
     # A script's codec has no warm-up.
-    plan = CompressionPlan.of_deltas(changed_options(config)["compress"], facts, config.reduces_chunks)
+    plan = CompressionPlan.of_deltas(changed_options(config)["compress"], facts)
     setting = f"compress={plan.compress}"
     plain = sum(facts.model.gradient_bytes.values())
     if registry.pattern_of(config).capabilities.compresses == "messages":

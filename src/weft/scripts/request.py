@@ -90,7 +90,6 @@ def make_config(request: ScriptRequest, command: Sequence[str], workers: int) ->
         pattern_options=registry.stored_options(registry.class_of(name), request.options),
         workers=workers,
         cluster=SCRIPT,
-        reduces_chunks=True,
         track=request.track or "",
         deadline_s=DEADLINE_S if request.deadline_s is None else request.deadline_s,
     )

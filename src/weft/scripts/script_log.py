@@ -28,6 +28,7 @@ from weft.report.totals import RunTotals
 from weft.report.trackers.settings import given_options
 from weft.scripts.request import SUPPORTED_OPTIONS
 from weft.scripts.spec import say
+from weft.storage.migrations import Traits, notices
 from weft.storage.run_folder import ORIGIN, PLAN, RESULT, RunFolder
 from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Origin
@@ -110,6 +111,7 @@ class ScriptLog(RunLog):
             self._open(begin)
         folder = self.folder
         is_again = RunFolder.holds_run(self.folder.path)
+        upgrades = folder.config().upgrades if is_again else []
         early = self._early or []
         self._early = None
         self.begin = begin
@@ -129,6 +131,8 @@ class ScriptLog(RunLog):
             reason = "the script had saved nothing" if begin.start == "over" else "the script was started again"
             lost_steps = max(0, reached - self._offset)
             self.emit("restarted", attempt=1, from_step=self._offset, lost_steps=lost_steps, reason=reason)
+        for text in notices(msgspec.structs.replace(begin.config, upgrades=upgrades), Traits()).values():
+            self.emit("warning", text=with_page(text, "compatibility"))
         for event in early:
             self.on_event(msgspec.structs.replace(event, time=time.time()))
 

@@ -81,7 +81,6 @@ class Federation:
         warn: Reports a problem with a site.
         quorum: The updates that a round needs, or 0 for a majority.
         roster: The sites' certificates, which secure aggregation needs.
-        casts_grouped_products: Whether the sites' autocast covers grouped matrix products.
     """
 
     def __init__(
@@ -98,7 +97,6 @@ class Federation:
         quorum: int = 0,
         roster: Mapping[str, Party] | None = None,
         schedule_metric: str = "",
-        casts_grouped_products: bool = True,
     ) -> None:
         check_deployable(pattern)
         self.pattern = pattern
@@ -134,7 +132,6 @@ class Federation:
             len(names),
             describe_layers(self.model, self.optimizer),
             search.digests | shared_attributes.server_digests(task, self.model),
-            casts_grouped_products,
         )
         self.sites: dict[str, Ready] = {}  # those that have ever been admitted
         self.server = self._make_server([])

@@ -42,7 +42,7 @@ class Offer(Message, frozen=True, forbid_unknown_fields=False):
     sites: int
     layers: str = ""  # a digest of the layers' settings and the optimizer's class
     encodings: dict[str, bytes] = {}  # digests of label maps, vocabularies and settings, by attribute
-    casts_grouped_products: bool = False  # see ``COMPATIBILITY_FLAGS``
+    casts_grouped_products: bool = True  # without it, a site of 0.8.0 would leave experts in float32 under autocast
 
     def digested_fields(self) -> dict[str, Any]:
         """Return the fields that digests cover. A site of an earlier release must compute the same digests."""

@@ -14,7 +14,7 @@ import msgspec
 from weft.sites.messages import Offer, Train, encode
 from weft.sites.site_file import OWN_OPTIONS
 from weft.sites.site_trainer import SiteTrainer
-from weft.tasks.identity import equivalent_digests
+from weft.storage.migrations import equivalent_digests
 from weft.utils.digests import hex_digest
 
 READY_FIELDS_V1 = ("type", "examples", "weight_per_example", "running", "withheld", "shares_loss")

@@ -62,7 +62,6 @@ def serve(ctx: Context) -> Iterator[SafePoint]:
         quorum=pattern.sites.quorum,
         roster=roster,
         schedule_metric=ctx.facts.task.schedule_metric,
-        casts_grouped_products=config.casts_grouped_products,
     )
     hub = Hub(federation, pattern.sites.timeout_s, ctx.emit, ctx.stop_requested)
     run = ServedRun(ctx, pattern, federation, hub)

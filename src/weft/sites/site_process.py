@@ -212,6 +212,4 @@ def _own_offer(site: Site) -> Offer:
     )
     sites = max(3, threshold or 0)
     batch = site.default_batch
-    return Offer(
-        messages.VERSION, "", site.task_name, {}, options, batch, 0, "auto", sites, casts_grouped_products=True
-    )
+    return Offer(messages.VERSION, "", site.task_name, {}, options, batch, 0, "auto", sites)

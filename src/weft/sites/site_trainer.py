@@ -184,14 +184,7 @@ class SiteTrainer:
         batch = min(offer.batch, len(data.train))
         pattern_options["accumulate"] = count_microbatches(batch, offer.batch, self.pattern.step_options.accumulate)
         config = Config(
-            task=ref,
-            pattern="federated",
-            batch=batch,
-            seed=offer.seed,
-            dtype=offer.dtype,
-            device=file.device,
-            casts_under_autocast=True,
-            casts_grouped_products=offer.casts_grouped_products,
+            task=ref, pattern="federated", batch=batch, seed=offer.seed, dtype=offer.dtype, device=file.device
         )
         check_no_sampler(task)
         check_no_after_update(task)

@@ -16,14 +16,13 @@ from typing import Any
 
 import msgspec
 
-from weft.config import (
-    Config,
-)
+from weft.config import Config
 from weft.errors import RunFolderError, remedy_for
 from weft.storage.atomic import temporary_path, write_atomically
 from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.storage.bucket import BucketPath, Location
 from weft.storage.bucket_claim import Claim, newest_claim
+from weft.storage.migrations import read_config, read_origin
 from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
 from weft.utils.urls import is_url
@@ -45,7 +44,7 @@ PEERS = "peers.json"  # see known_peers.py
 LEDGER = "privacy-ledger.json"
 EQUIVALENCE = ".equivalence"  # the folder for gradients that the equivalence check compares
 INITIAL = ".initial"  # the checkpoint of --init-from
-FINISHED = "finished-steps.json"  # the checkpoints with the models of a run that was extended after it had finished
+FINISHED = "finished-steps.json"  # the earlier final and best checkpoints, which are never pruned
 RECOVERY = "recovery"  # the checkpoints of --recover
 TRACKERS = "trackers"
 BOOKMARK = "bookmark.json"  # in trackers/NAME/; identifies the tracker's run and the events that it has received
@@ -243,7 +242,7 @@ class RunFolder:
 
     def config(self) -> Config:
         try:
-            return decode_json((self.path / CONFIG).read_bytes(), Config).without_pickle()
+            return read_config((self.path / CONFIG).read_bytes()).without_pickle()
         except msgspec.MsgspecError as error:
             raise RunFolderError(
                 f"{str(self.location / CONFIG)!r} is damaged or was written by another Weft version: {error}"
@@ -252,7 +251,7 @@ class RunFolder:
     def origin(self) -> Origin:
         """Return the run's recorded origin, or an empty one if the folder has no origin.json."""
         try:
-            return decode_json((self.path / ORIGIN).read_bytes(), Origin)
+            return read_origin((self.path / ORIGIN).read_bytes())
         except FileNotFoundError:
             return Origin()
         except (OSError, msgspec.MsgspecError) as error:

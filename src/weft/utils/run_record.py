@@ -20,6 +20,8 @@ from weft.utils.digests import hex_digest
 GIT_TIMEOUT_S = 10.0
 SCHEDULER = "scheduler"  # stands for the scheduler in a list of hyperparameters
 OPTION = "task."  # precedes the name of a task option in such a list
+UPGRADE = "weft"  # in such a list, an upgrade of Weft that may have changed the loss or the examples
+SCORING = "scoring"  # in such a list, a change after which validation scores are not comparable with earlier ones
 MAX_ITEMS = 100  # a larger container holds data, not settings
 MAX_CHARACTERS = 2000
 

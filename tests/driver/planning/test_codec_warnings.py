@@ -11,31 +11,28 @@ from weft.driver.planning.transport import TransportChoice
 
 @pytest.mark.ci
 @pytest.mark.parametrize(
-    ("pattern", "transport", "per_host", "reduces_chunks", "expected"),
+    ("pattern", "transport", "per_host", "expected"),
     [
-        (AllReduce(compress="int8"), "tcp", 1, True, ""),
-        (AllReduce(compress="int8"), "tcp", 1, False, "per worker"),
-        (AllReduce(compress="int8"), "hierarchical", 4, True, ""),
-        (AllReduce(compress="int8"), "hierarchical", 8, True, "between hosts"),
-        (AllReduce(compress="bf16"), "hierarchical", 8, True, ""),
-        (AllReduce(compress="bf16"), "shm", 32, True, ""),
-        (AllReduce(compress="topk:0.01"), "gloo", 1, True, ""),
-        (AllReduce(compress="topk:0.1"), "gloo", 1, True, "per worker"),
-        (LocalSGD(compress="qsgd"), "hierarchical", 2, True, ""),
-        (LocalSGD(compress="topk:0.1"), "tcp", 1, True, "per worker"),
-        (Sharded(replicas=4, compress="int8"), "hierarchical", 8, True, ""),
-        (Mesh(data=32, compress="topk:0.1"), "nccl", 8, True, "per worker"),
-        (Gossip(compress="int8"), "tcp", 1, True, ""),
-        (ParameterServer(compress="topk:0.9:full"), "tcp", 1, True, "per message"),
-        (Federated(compress="topk:0.9:full", compress_values="int8"), "tcp", 1, True, "per message"),
+        (AllReduce(compress="int8"), "tcp", 1, ""),
+        (AllReduce(compress="int8"), "hierarchical", 4, ""),
+        (AllReduce(compress="int8"), "hierarchical", 8, "between hosts"),
+        (AllReduce(compress="bf16"), "hierarchical", 8, ""),
+        (AllReduce(compress="bf16"), "shm", 32, ""),
+        (AllReduce(compress="topk:0.01"), "gloo", 1, ""),
+        (AllReduce(compress="topk:0.1"), "gloo", 1, "per worker"),
+        (LocalSGD(compress="qsgd"), "hierarchical", 2, ""),
+        (LocalSGD(compress="topk:0.1"), "tcp", 1, "per worker"),
+        (Sharded(replicas=4, compress="int8"), "hierarchical", 8, ""),
+        (Mesh(data=32, compress="topk:0.1"), "nccl", 8, "per worker"),
+        (Gossip(compress="int8"), "tcp", 1, ""),
+        (ParameterServer(compress="topk:0.9:full"), "tcp", 1, "per message"),
+        (Federated(compress="topk:0.9:full", compress_values="int8"), "tcp", 1, "per message"),
     ],
 )
-def test_warning_on_32_workers(pattern, transport, per_host, reduces_chunks, expected):
+def test_warning_on_32_workers(pattern, transport, per_host, expected):
     hosts = [list(range(first, first + per_host)) for first in range(0, 32, per_host)]
     facts = facts_of(hosts=hosts)
-    config = Config(
-        task=TaskRef("none"), pattern=pattern.name, workers=32, batch=64, steps=1000, reduces_chunks=reduces_chunks
-    )
+    config = Config(task=TaskRef("none"), pattern=pattern.name, workers=32, batch=64, steps=1000)
     specs = TransportChoice(transport, "", config, hosts).links(pattern, facts)
     warnings = codec_warnings(pattern, facts, config, specs)
     assert len(warnings) == bool(expected)

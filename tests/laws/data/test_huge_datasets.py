@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import gzip
-import json
 
 import pytest
 import torch
 from tests.support.reference import distance, max_abs_difference
 from tests.support.tiers import rest_soak
 from tests.support.training import EQUAL
+from tests.support.upgrades import store_as_format_1
 from torch import nn
 from torch.utils.data import Subset
 
@@ -124,17 +124,18 @@ def test_patterns_equal_a_plain_loop(tmp_path, name):
     assert distance(final_parameters(tmp_path / "run"), expected) < EQUAL
 
 
-def test_an_older_run_keeps_its_permutation(tmp_path, monkeypatch):
+@pytest.mark.warns("rest of this epoch repeats some and skips others")
+def test_an_older_run_says_that_its_order_changes(tmp_path, monkeypatch):
     folder = tmp_path / "run"
     with pytest.raises(MemberFailed):
         run(Short(), folder, cluster="inprocess", save_every=2, faults=[raise_error(rank=0, step=4)])
-    config = json.loads((folder / "config.json").read_text())
-    del config["computes_order"]
-    (folder / "config.json").write_text(json.dumps(config))
+    store_as_format_1(folder, "computes_order")
     monkeypatch.setattr("weft.data.sampler.MAX_STORED_EXAMPLES", 100)
     weft.resume(folder, task=Short())
-    batches = keyed(0, "epoch", 0).permutation(200).reshape(-1, BATCH)[:STEPS]
-    assert distance(final_parameters(folder), plain_loop(batches)) < EQUAL
+    stored = keyed(0, "epoch", 0).permutation(200).reshape(-1, BATCH)
+    sampler = Sampler(200, BATCH, 0, 1, 0)
+    computed = [sampler.next().indices for _ in range(STEPS)]
+    assert distance(final_parameters(folder), plain_loop([*stored[:2], *computed[2:]])) < EQUAL
 
 
 def test_random_shards_train_and_a_huge_validation_set_is_read(tmp_path):

@@ -19,11 +19,10 @@ from tests.support.tiers import rest_full
 from tests.support.training import EQUAL
 
 import weft
-from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
-from weft.errors import Incompatible, MemberFailed
+from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
-from weft.testing import kill, raise_error
+from weft.testing import kill
 
 STEPS = 14  # an epoch has 9
 
@@ -202,31 +201,6 @@ def test_plan_notes_dataset_state_that_is_not_checkpointed(tmp_path, dataset, pa
     plan = json.loads((tmp_path / "run" / "run" / "plan.json").read_text())
     assert any("Checkpoints do not hold the state" in note for note in plan["notes"]) != is_saved
     assert plan["choices"]["loaders"].endswith("which is saved)") == is_saved
-
-
-def test_run_from_an_earlier_version_resumes_with_legacy_seeding(tmp_path):
-    """Those versions seeded torch at each step, and Python and NumPy once."""
-    with pytest.raises(MemberFailed):
-        train(tmp_path, workers=1, cluster="inprocess", save_every=0, faults=[raise_error(rank=0, step=1)])
-    run_dir = tmp_path / "run" / "run"
-    config = json.loads((run_dir / "config.json").read_text())
-    del config["keys_examples"], config["loaders"]
-    (run_dir / "config.json").write_text(json.dumps(config))
-    with pytest.raises(Incompatible, match="keeps the random numbers"):
-        weft.resume(run_dir, task=Augmenting(), cluster="local", loaders=1)
-    weft.resume(run_dir, task=Augmenting())
-
-    def batches():
-        seed = key_int(0, "worker", 0, 0)
-        random.seed(seed)
-        np.random.seed(seed % 2**32)
-        sampler = Sampler(211, 24, 0, 1, 0)
-        for step in range(STEPS):
-            torch.manual_seed((key_int(0, "step", 0) >> 1) + step)
-            yield sampler.next().indices
-
-    expected = train_reference(Augmenting(), steps=STEPS, batch=24, joined=batches)
-    assert distance(final_parameters(run_dir), expected) < EQUAL
 
 
 class Recorded(Augmenting):

@@ -130,7 +130,7 @@ CHAINS = HUGGING_FACE | {f"wds {name}": row for name, row in WEBDATASET.items()}
 @pytest.mark.parametrize("name", CHAINS)
 def test_a_restored_stream_continues_like_the_undisturbed_one(folder, name):
     task = Chain(folder, name)
-    config = SimpleNamespace(seed=0, partition="shuffle", deadline_s=60, keys_examples=True, steps=STEPS)
+    config = SimpleNamespace(seed=0, partition="shuffle", deadline_s=60, steps=STEPS)
     facts = SimpleNamespace(loading=LoadingFacts(**probe_stream(task, name, config)))
     outcomes = set()
 

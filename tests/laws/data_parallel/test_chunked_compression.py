@@ -7,7 +7,6 @@ from unittest import mock
 
 import pytest
 import torch
-from msgspec.structs import replace
 from tests.support.comm.chunked_sum import (
     RUN,
     SHAPES,
@@ -22,10 +21,10 @@ from tests.support.comm.chunked_sum import (
     terms_of,
 )
 from tests.support.scripts.script_workers import on_workers, warnings_in
+from tests.support.upgrades import store_as_format_1
 
 import weft
 from weft import AllReduce, LocalSGD, Mesh
-from weft.config import Config
 from weft.errors import MemberFailed
 from weft.testing import raise_error
 
@@ -65,15 +64,19 @@ def test_a_resume_keeps_both_residuals(tmp_path, workers):
 
 
 @pytest.mark.full
-def test_an_older_run_keeps_the_all_gather(tmp_path):
-    with mock.patch("weft.driver.request.Config", lambda **fields: replace(Config(**fields), reduces_chunks=False)):
+@pytest.mark.warns("compresses one chunk")
+def test_an_older_run_continues_with_the_residuals_of_its_all_gather(tmp_path):
+    with mock.patch("weft.engine.training.compressed_buffers.chunked_if_smaller", return_value=None):
         fail_after_step_3(tmp_path / "run")
+    store_as_format_1(tmp_path / "run", "reduces_chunks")
+
+    plain = PlainChunkedSum("int8", SHAPES, 3)
     sent = []
-    for terms in zip(*terms_of(3)):
-        error = 0
-        for term in terms:
+    for terms in terms_of(3)[:3]:
+        for term, error in zip(terms, plain.worker_errors):
             sent.append(rounded_to_int8(term + error))
-            error = term + error - sent[-1]
+            error += term - sent[-1]
+    sent += map(plain, terms_of(3)[3:])
     assert_applied(weft.resume(tmp_path / "run", task=KnownGradients()), sent)
 
 

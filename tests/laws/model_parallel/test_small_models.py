@@ -15,10 +15,11 @@ import pytest
 from tests.support.patterns.split import STEPS, WithDropout, train
 from tests.support.probed_runs import Probed, Run, probed_run
 from tests.support.reference import Regression, distance, train_reference
+from tests.support.upgrades import store_as_format_1
 from torch import nn
 
 import weft
-from weft.driver.request import GRAIN_BYTES
+from weft.config import GRAIN_BYTES
 from weft.engine.pattern import Pattern
 from weft.errors import MemberFailed
 from weft.finished_run.difference import final_parameters
@@ -90,21 +91,19 @@ def test_a_large_model_gets_several_microbatches(tmp_path: Path) -> None:
     assert max(train_and_compare(tmp_path, large, weft.Pipeline(), 2).recorded("forward", "examples")) <= 12
 
 
-@pytest.mark.parametrize(
-    ("grain", "stored"), [(0, {}), (GRAIN_BYTES, {"grain_bytes": 1})], ids=["no stored grain", "another estimate"]
-)
-def test_resume_keeps_the_number_of_microbatches(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, grain: int, stored: dict[str, int]
-) -> None:
+@pytest.mark.parametrize("grain", [0, GRAIN_BYTES], ids=["no stored grain", "another estimate"])
+def test_resume_keeps_the_number_of_microbatches(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, grain: int) -> None:
     """Dropout masks are keyed by micro-batch, so another number would change the result."""
     monkeypatch.setattr(GRAIN, grain)
     pattern, run = weft.Pipeline(schedule="1f1b"), tmp_path / "run"
     expected = train(tmp_path / "truth", WithDropout(), pattern, 2)
     with pytest.raises(MemberFailed):
         train(run, WithDropout(), pattern, 2, save_every=2, faults=[kill(rank=1, step=4)])
-    config = json.loads((run / "config.json").read_text())
-    del config["grain_bytes"]
-    (run / "config.json").write_text(json.dumps(config | stored))
+    if grain:
+        config = json.loads((run / "config.json").read_text())
+        (run / "config.json").write_text(json.dumps(config | {"grain_bytes": 1}))
+    else:
+        store_as_format_1(run, "grain_bytes")
     monkeypatch.setattr(GRAIN, GRAIN_BYTES)
     weft.resume(run, task=WithDropout())
     assert distance(final_parameters(run), expected) == 0

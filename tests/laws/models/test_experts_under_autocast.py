@@ -136,15 +136,14 @@ def test_a_task_that_needs_float32_products_keeps_them_and_is_told_so(tmp_path):
     assert torch.equal(*(final_parameters(tmp_path / name)["weight"] for name in ("autocast", "float32")))
 
 
-@pytest.mark.parametrize(("is_new_run", "dtype"), [(True, torch.bfloat16), (False, torch.float32)])
-def test_sites_follow_the_server(tmp_path, is_new_run, dtype):
+def test_sites_compute_experts_in_16_bits(tmp_path):
     pattern = weft.Federated(rounds=1, autocast="bf16")
     with Consortium(tmp_path) as sites:
-        server = sites.make_server(pattern, OwnExperts(), dtype="auto", casts_grouped_products=is_new_run)
+        server = sites.make_server(pattern, OwnExperts(), dtype="auto")
         for name in sites.logs:
             sites.start_site(name, task=OwnExperts)
         answers = sites.ask(dict.fromkeys(sites.logs, server.offer))
         sites.present = [name for name, answer in answers.items() if not server.admit(name, answer)]
         DTYPES.clear()
         sites.train(1)
-    assert {dtype} == DTYPES
+    assert {torch.bfloat16} == DTYPES

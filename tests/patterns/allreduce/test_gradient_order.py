@@ -142,8 +142,8 @@ def test_three_workers_equal_a_plain_loop_and_recover_exactly(tmp_path, link, fa
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("order", ["", "0 1 2 3"], ids=["an earlier release", "another order"])
-def test_a_resumed_run_keeps_its_buckets(tmp_path, order):
+def test_a_resumed_run_keeps_its_buckets(tmp_path):
+    order = "0 1 2 3"
     with mock.patch("weft.driver.request.Config", lambda **fields: replace(Config(**fields), gradient_order=order)):
         expected = train(tmp_path / "once", Disordered(), 3, **overlapped("gloo"))
         with pytest.raises(MemberFailed):

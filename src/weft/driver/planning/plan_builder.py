@@ -59,8 +59,8 @@ def make_plan(
         choices["speeds"] = speeds
     if config.loaders or facts.loading.why_in_worker:
         choices["loaders"] = describe_loaders(config, facts.loading)
-    if features := task_features(facts):
-        choices["hooks"] = ", ".join(features)
+    if facts.features:
+        choices["hooks"] = ", ".join(facts.features)
     if config.max_workers:
         choices["workers"] = describe_worker_limits(config)
     checkpoints = saving.describe(total_steps, config.keep)
@@ -116,15 +116,6 @@ def describe_speeds(speeds: Sequence[float]) -> str:
             slower.setdefault(f"{speed / fastest:.0%}", []).append(rank)
     parts = [f"{format_members('worker', ranks)} at {share}" for share, ranks in slower.items()]
     return f"{', '.join(parts)} of the fastest worker's speed" if parts else ""
-
-
-def task_features(facts: Facts) -> list[str]:
-    features = list(facts.task.hooks)
-    if facts.global_batch.gathers:
-        features.append("weft.gather")
-    if facts.global_batch.batch_norm == "global":
-        features.append("SyncBatchNorm across workers")
-    return features
 
 
 def describe_loaders(config: Config, loading: LoadingFacts) -> str:

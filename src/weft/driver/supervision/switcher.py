@@ -346,6 +346,6 @@ class Switcher:
 
 def can_switch(prepared: Prepared) -> bool:
     config = prepared.config
-    if not (config.auto and config.auto.may_switch) or prepared.choices is None or config.available_workers == 1:
+    if config.auto is None or prepared.choices is None or config.available_workers == 1:
         return False
     return config.restarts != 0 and config.cluster != "inprocess" and not prepared.facts.findings.unsaved

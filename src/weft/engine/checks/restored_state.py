@@ -30,13 +30,17 @@ def verify_weights(verifier: Verifier, live: Mapping[str, Any], saved: Mapping[s
     )
 
 
-def verify_optimizer(verifier: Verifier, live: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
+def verify_optimizer(
+    verifier: Verifier, live: Mapping[str, Any], saved: Mapping[str, Any], may_round: bool = False
+) -> None:
     """Compare two results of ``optimizer_state_by_name``. The optimizer may have added entries of its own."""
     differing = []
     for name, entries in saved["state"].items():
         live_entries = live["state"].get(name, {})
         differing += [
-            f"{key} of {name}" for key, value in entries.items() if not is_restored(live_entries.get(key), value)
+            f"{key} of {name}"
+            for key, value in entries.items()
+            if not is_restored(live_entries.get(key), value, may_round)
         ]
     if not differing:
         verifier.passed(Check.RESTORED_OPTIMIZER)

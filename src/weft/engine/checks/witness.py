@@ -39,6 +39,7 @@ from weft.resilience.failure_policy import BrokenCheck
 from weft.task import Task
 from weft.task_support.progress import LENGTH_FIELDS, length_attributes, may_use_length, read_fields
 from weft.utils.run_origin import Sample
+from weft.utils.run_record import UPGRADE
 from weft.verification import Check, Verifier
 
 NEXT_EXAMPLES = 16
@@ -69,9 +70,8 @@ class Witness(msgspec.Struct, kw_only=True):
         numerics: The settings that decide how the loss is rounded.
         draws: The settings that decide which random numbers the loss gets, or "" if it uses none.
         dtype: The least precise dtype of the computation.
-        is_full_precision: Whether TF32 was turned off. Earlier releases left it on.
         total_steps: The run's length if the task may use it, or 0.
-        batch_size: The number of examples in the batch, or 0 in the witness of an earlier release.
+        batch_size: The number of examples in the batch.
         why_no_loss: Why ``loss`` is missing.
     """
 
@@ -83,7 +83,6 @@ class Witness(msgspec.Struct, kw_only=True):
     batch: Sample = Sample()
     loss: float | None = None
     draws: str = ""
-    is_full_precision: bool = False
     total_steps: int = 0
     batch_size: int = 0
     why_no_loss: str = ""
@@ -131,6 +130,8 @@ def verify_witness(replica: WitnessSource, feed: Feed, resume: Resume) -> bool:
         why = ctx.facts.findings.unchecked[Check.WITNESS_LOSS]
     elif before is None:
         why = "No witness was recorded with this checkpoint."
+    elif UPGRADE in resume.changed:
+        why = "An earlier version of Weft recorded the witness."
     elif resume.is_task_changed:
         why = "The task's code or options have changed."
     else:
@@ -164,7 +165,6 @@ def compare(replica: WitnessSource, feed: Feed, before: Witness, uses_new_length
     verifier = replica.ctx.verifier
     may_have_switched = replica.ctx.config.auto is not None
     now, batch = load_examples(replica, feed, before.batch_size if may_have_switched else 0)
-    now.is_full_precision = before.is_full_precision
 
     # A split model must restart after an error, so it runs only batches on which the loss has worked. After a
     # switch, the comparison is worth that risk.
@@ -219,7 +219,7 @@ def losses_differ(verifier: Verifier, before: Witness, now: Witness, uses_new_le
 
 def measure_rounding(replica: WitnessSource, witness: Witness, batch: Any) -> float:
     def difference_of_rerun() -> float:
-        trial = run_loss(replica, witness, batch)
+        trial = run_loss(replica, batch)
         return 0.0 if trial is None or witness.loss is None else trial.loss - witness.loss
 
     return rounding_allowance(difference_of_rerun)
@@ -283,7 +283,6 @@ def load_examples(replica: WitnessSource, feed: Feed, size: int = 0) -> tuple[Wi
         dtype=least_precise(
             [ctx.pattern.step_options.autocast_dtype, *(param.dtype for param in ctx.facts.model.params)]
         ),
-        is_full_precision=True,
         batch_size=size or batch_size(replica),
     )
     validation = replica.validation.batches
@@ -342,8 +341,8 @@ def load(replica: WitnessSource, batches: BatchLoader, indices: Indices) -> Any:
 
 def add_loss(replica: WitnessSource, witness: Witness, batch: Any) -> bool:
     """Complete ``witness``. Return False on the workers of a split model that do not have the first batch's loss."""
-    first = run_loss(replica, witness, batch)
-    second = run_loss(replica, witness, batch)
+    first = run_loss(replica, batch)
+    second = run_loss(replica, batch)
     if first is None or second is None or (replica.computes_jointly and replica.data.local_batch):
         return False
 
@@ -359,10 +358,10 @@ def add_loss(replica: WitnessSource, witness: Witness, batch: Any) -> bool:
     return True
 
 
-def run_loss(replica: WitnessSource, witness: Witness, batch: Any) -> TrialLoss | None:
+def run_loss(replica: WitnessSource, batch: Any) -> TrialLoss | None:
     """Compute the loss without saving activations if possible, because the last step's gradients still exist."""
     seed = key_int(replica.seed, "witness") >> 1
-    with full_precision() if witness.is_full_precision else contextlib.nullcontext():
+    with full_precision():
         try:
             with discarding_activations():
                 return replica.passes.trial_loss(copy.deepcopy(batch), seed)

@@ -408,6 +408,6 @@ def make_feed(
         # A pattern that forms its own batches has already applied the partition.
         partitioner = Random() if workload.forms_own_batches else parse_partitioner(config.partition)
         labels, keys = groups_of(train, ctx.task, partitioner)
-        sampler = Sampler(len(train), *where, config.seed, partitioner, labels, keys, config.computes_order)
+        sampler = Sampler(len(train), *where, config.seed, partitioner, labels, keys)
     kind = SampledFeed if config.sampling else IndexedFeed
     return kind(ctx, sampler, batches, loaders, split or (lambda indices: [indices]), epochs)

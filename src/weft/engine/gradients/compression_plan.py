@@ -15,7 +15,6 @@ from weft.cost import all_gather_bytes, all_to_all_bytes, ring_all_reduce_bytes
 from weft.utils.manual_pages import with_page
 
 if TYPE_CHECKING:
-    from weft.config import Config
     from weft.engine.facts import Facts, OptimizerFacts, ParamFact
 
 TOO_SMALL = "no tensor of this model is large enough to compress, so all are sent uncompressed"
@@ -49,7 +48,6 @@ class CompressionPlan:
         optimizer: The optimizer whose gradients are compressed. Without one, the codec compresses parameters or their
             deltas, so there is no momentum and no warm-up.
         hosts: The ranks that exchange the tensors, by host.
-        reduces_chunks: See ``COMPATIBILITY_FLAGS``.
     """
 
     def __init__(
@@ -58,23 +56,21 @@ class CompressionPlan:
         params: Sequence[ParamFact],
         optimizer: OptimizerFacts | None = None,
         hosts: Sequence[Sequence[int]] = (),
-        reduces_chunks: bool = False,
     ) -> None:
         self.compress = compress
         self.spec = parse(compress)
         self.dense = [p for p in params if p.trainable and not p.sparse]
         self.optimizer = optimizer
         self.hosts = hosts
-        self.reduces_chunks = reduces_chunks and self.spec.choice.is_quantizer
 
     @classmethod
-    def of_gradients(cls, compress: str, facts: Facts, config: Config) -> CompressionPlan:
+    def of_gradients(cls, compress: str, facts: Facts) -> CompressionPlan:
         """Return the plan for the gradients of the full model, which all workers exchange."""
-        return cls(compress, facts.model.params, facts.optimizer, facts.machines.hosts, config.reduces_chunks)
+        return cls(compress, facts.model.params, facts.optimizer, facts.machines.hosts)
 
     @classmethod
-    def of_deltas(cls, compress: str, facts: Facts, reduces_chunks: bool) -> CompressionPlan:
-        return cls(compress, facts.model.params, hosts=facts.machines.hosts, reduces_chunks=reduces_chunks)
+    def of_deltas(cls, compress: str, facts: Facts) -> CompressionPlan:
+        return cls(compress, facts.model.params, hosts=facts.machines.hosts)
 
     @cached_property
     def large(self) -> list[ParamFact]:
@@ -109,7 +105,7 @@ class CompressionPlan:
             codec = build_codec(self.spec, segments)
             numel = sum(shape.numel() for _, shape in segments)
             sizes = mean_bytes(codec, numel, getattr(torch, dtype).itemsize, steps, self.spec.warmup(steps))
-            chunked = chunked_if_smaller(codec, numel, workers) if self.reduces_chunks else None
+            chunked = chunked_if_smaller(codec, numel, workers) if self.spec.choice.is_quantizer else None
             if chunked is not None:
                 sizes = [chunked.row_bytes]
                 scattered += sizes

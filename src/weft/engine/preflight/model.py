@@ -160,7 +160,7 @@ def make_model(
     begin_phase("passes")
     limits = BatchLimits.of(request, model)
     batches = partial(first_batches, task, data, limits)
-    with casting_precision(task, model, device, pattern, config), passes_for("dtypes"):
+    with casting_precision(task, model, device, pattern), passes_for("dtypes"):
         casting, rounded = choose(task, model, config.dtype, batches, limits.microbatch)
     begin_phase("state")
     casting = replace(casting, model=sorted(Abridgement.of(model).extend(casting.model)))
@@ -169,13 +169,13 @@ def make_model(
 
 
 def casting_precision(
-    task: Task, model: nn.Module, device: torch.device, pattern: Pattern, config: Config
+    task: Task, model: nn.Module, device: torch.device, pattern: Pattern
 ) -> AbstractContextManager[None]:
     """Return the context in which to find the tensors that need a cast. Autocast lets them differ in dtype."""
     dtype = pattern.step_options.autocast_dtype
     trained = {p.dtype for p in model.parameters() if p.requires_grad}
     needs_one_dtype = pattern.capabilities.splits_model and len(trained) > 1  # FSDP reduces gradients in one tensor
-    if not dtype or not config.casts_under_autocast or needs_one_dtype:
+    if not dtype or needs_one_dtype:
         return nullcontext()
     return autocasting(task, dtype, device, only_if_needed=False)
 

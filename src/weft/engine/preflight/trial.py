@@ -69,7 +69,7 @@ def run_phases(
     The fallbacks of ``builder`` come first. The last one computes grouped matrix products without autocast.
     """
     task = request.task
-    casts_products = request.config.casts_grouped_products and request.pattern.step_options.uses_autocast
+    casts_products = request.pattern.step_options.uses_autocast
     warnings: list[str] = []
     while True:
         try:

@@ -29,6 +29,7 @@ from weft.errors import CheckpointError
 from weft.resilience.checkpoint import check_same_model
 from weft.resilience.state_broadcast import all_gather_state
 from weft.utils.manual_pages import with_page
+from weft.utils.run_record import UPGRADE
 
 
 @dataclass
@@ -128,7 +129,8 @@ class TrainingState:
         worker_part = resume.parts.get(part_of(ctx.pattern.recovery.writer_for(ctx.rank)), {})
         optimizer = self.worker.optimizer_state()
         verify_weights(ctx.verifier, self.model.state_dict(), common["model"], self.model.first_names)
-        verify_optimizer(ctx.verifier, optimizer, worker_part.get("optimizer", common["optimizer"]))
+        may_round = UPGRADE in resume.changed  # the resume has then reported any new dtypes
+        verify_optimizer(ctx.verifier, optimizer, worker_part.get("optimizer", common["optimizer"]), may_round)
         self.hooks.lost_state.verify(resume)
 
     def _without_changed_settings(self, saved: Mapping[str, Any], initial: Mapping[str, str]) -> dict[str, Any]:

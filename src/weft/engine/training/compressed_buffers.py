@@ -28,7 +28,6 @@ if TYPE_CHECKING:
     from weft.engine.context import Resume
 
 STATE = "compress"
-REDUCES_CHUNKS = "reduces_chunks"
 
 
 def make_buffers(
@@ -41,7 +40,6 @@ def make_buffers(
     steps: int = 0,
     whole: Collection[str] = (),
     buckets: Buckets = (),
-    reduces_chunks: bool = False,
 ) -> FlatBuffers:
     """Create the flat buffers for ``params``, with compression if it is requested and there are several ranks.
 
@@ -50,20 +48,11 @@ def make_buffers(
         steps: The length of the run, if the codec should warm up.
         whole: The parameters to leave uncompressed.
         buckets: The groups of parameters that are sent separately. Each is also compressed separately.
-        reduces_chunks: ``Config.reduces_chunks``.
     """
     if compress == NONE or link.world == 1:
         return FlatBuffers(params, link, buckets=buckets)
     return CompressedBuffers(
-        params,
-        link,
-        parse(compress),
-        seed=seed,
-        momentum=momentum,
-        steps=steps,
-        whole=whole,
-        buckets=buckets,
-        reduces_chunks=reduces_chunks,
+        params, link, parse(compress), seed=seed, momentum=momentum, steps=steps, whole=whole, buckets=buckets
     )
 
 
@@ -181,13 +170,11 @@ class CompressedBuffers(FlatBuffers):
         steps: int,
         whole: Collection[str] = (),
         buckets: Buckets = (),
-        reduces_chunks: bool = False,
     ) -> None:
         large = {n: p for n, p in params.items() if is_compressed(p.shape) and n not in whole}
         super().__init__(params, link, first=large, buckets=buckets)
         self.link = link
         self.seed = seed
-        self.reduces_chunks = reduces_chunks and spec.choice.is_quantizer
         if spec.name == "fp16":
             self.in_float16 |= self.first
         self.num_compressed = len({p.dtype for p in large.values()})
@@ -202,7 +189,7 @@ class CompressedBuffers(FlatBuffers):
                     momentum=momentum,
                     warmup=spec.warmup(steps),
                 )
-                if self.reduces_chunks:
+                if spec.choice.is_quantizer:
                     feedback.chunked = chunked_if_smaller(
                         feedback.codec, len(self.bucket_slices[bucket][k]), link.world
                     )
@@ -237,8 +224,6 @@ class CompressedBuffers(FlatBuffers):
 
     def state(self) -> dict[str, Any]:
         state = merged({f"{part.buffer}": part.feedback.state_dict()} for part in self.parts)
-        if self.reduces_chunks:
-            state[REDUCES_CHUNKS] = True
         taken = [self.momentum.factor, self.momentum.is_mean] if self.momentum is not None else None
         steps = self.moments[0].steps if self.moments else 0
         return state | {"momentum": taken, "velocity": self._velocity(), "steps": steps}
@@ -283,11 +268,7 @@ class CompressedBuffers(FlatBuffers):
 
     def restore(self, state: Mapping[str, Any], own: Mapping[str, Any]) -> None:
         """Load values that ``state`` and ``own_state`` returned."""
-        # A script gets a new config at every start, so only its checkpoint shows which method it began with.
-        self.reduces_chunks &= REDUCES_CHUNKS in state
         for part in self.parts:
-            if not self.reduces_chunks:
-                part.feedback.chunked = None
             others = self.first.difference(part.names)
             part.feedback.load_state_dict(*(without(saved[f"{part.buffer}"], others) for saved in (state, own)))
         for name, view in self._velocity().items():

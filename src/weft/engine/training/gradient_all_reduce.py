@@ -215,7 +215,6 @@ class GradientAllReduce(Exchange):
             momentum=momentum,
             steps=steps,
             buckets=self.buckets,
-            reduces_chunks=replica.ctx.config.reduces_chunks,
         )
 
     def gradients(self, update: Update) -> Update:

@@ -326,7 +326,7 @@ class AllReduce(Pattern):
             nbytes = sum(bytes_for(n, workers) for n in early)
             nbytes += bytes_for(sum(gradients.values()) - sum(early) + running - integers + tail, workers)
         else:
-            plan = CompressionPlan.of_gradients(self.compress, facts, config)
+            plan = CompressionPlan.of_gradients(self.compress, facts)
             nbytes = plan.bytes_sent(running - integers, workers, bytes_for, transport, steps, buckets, on_host=tail)
             what += f", compressed by {self.compress} except for small tensors"
         if integers:
@@ -374,7 +374,7 @@ class AllReduce(Pattern):
                 f"Sparse gradients ({', '.join(sparse)}): only the touched rows are sent, with an all-gather."
             )
         if self.compress != NONE:
-            result += CompressionPlan.of_gradients(self.compress, facts, config).notes(config.workers)
+            result += CompressionPlan.of_gradients(self.compress, facts).notes(config.workers)
         if self.combine.robust and config.workers > 1:
             result.append(
                 (
@@ -437,7 +437,7 @@ class AllReduceCosts(CostModel[AllReduce]):
         passes = facts.passes_per_step(self.pattern.accumulate)
         share = early
         if transport == "nccl" and self.pattern.compress != NONE:
-            if CompressionPlan.of_gradients(self.pattern.compress, facts, config).collectives(config.workers).scattered:
+            if CompressionPlan.of_gradients(self.pattern.compress, facts).collectives(config.workers).scattered:
                 share /= 2  # the all-gathers follow the backward pass
         passes_s, _ = self.local_seconds(facts, config)
         return share, early * BACKWARD_SHARE * passes_s / passes
@@ -596,7 +596,7 @@ class AllReduceResolver(OptionResolver[AllReduce]):
         why_not_overlapped = pattern.why_not_overlapped(facts, config, transport)
         if why_not_shared and pattern.shared_step == "on":
             raise unsupported_option_error("shared_step", why_not_shared, config, transport, SHARED_MEMORY_TRANSPORTS)
-        # Earlier versions accept overlap=on with SyncBatchNorm, so that pair only gets a warning.
+        # With SyncBatchNorm, overlap=on only gets a warning.
         if why_not_overlapped and pattern.overlap == "on" and facts.global_batch.batch_norm != "global":
             raise unsupported_option_error("overlap", why_not_overlapped, config, transport, OVERLAP_TRANSPORTS)
         shared = "parameters are in shared memory, and each worker updates one slice"

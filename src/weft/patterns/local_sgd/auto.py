@@ -58,13 +58,7 @@ class SyncSchedule(NamedTuple):
 
 
 def choose_options(
-    given: Mapping[str, Any],
-    facts: Facts,
-    steps: int,
-    workers: int,
-    islands: int,
-    pause_every: int,
-    reduces_chunks: bool,
+    given: Mapping[str, Any], facts: Facts, steps: int, workers: int, islands: int, pause_every: int
 ) -> tuple[dict[str, Any], str]:
     """Return the mildest options with which rounds add little to a step, and the reason.
 
@@ -75,7 +69,6 @@ def choose_options(
         workers: The number of full models' deltas in a round.
         islands: The number of models that train independently.
         pause_every: The steps between evaluations or saves, each of which adds a round unless rounds overlap.
-        reduces_chunks: See ``COMPATIBILITY_FLAGS``.
     """
     preferred = LONG_PERIOD if suits_diloco(facts.optimizer, steps) else min(PERIOD, steps // MIN_ROUNDS)
     every = max(preferred, MIN_PERIOD, given.get("fragments", 1), given.get("delay_steps", 0) + 1)
@@ -83,7 +76,7 @@ def choose_options(
     why = "rounds on one host are too fast to be worth hiding"
     if speed := facts.machines.link:
         allowed_s = MAX_OVERHEAD * facts.profile.step_s
-        time_round = partial(round_seconds, facts, workers, reduces_chunks)
+        time_round = partial(round_seconds, facts, workers)
         candidates = schedules(every, pause_every, given, facts, time_round, speed)
         # Take the first candidate within the allowed overhead, or else the cheapest.
         options, round_s, overhead_s, speed = min(candidates, key=lambda each: max(each.overhead_s, allowed_s))
@@ -174,14 +167,12 @@ def rate_schedule(
     return SyncSchedule(options, round_s, period_overhead_s / every, speed)
 
 
-def round_seconds(
-    facts: Facts, workers: int, reduces_chunks: bool, codec: str, fragments: int, speed: LinkSpeed
-) -> float:
+def round_seconds(facts: Facts, workers: int, codec: str, fragments: int, speed: LinkSpeed) -> float:
     """Predict the time to average one fragment."""
     sums = [facts.model.trainable_bytes]
     direct: list[int] = []  # the payloads that a worker sends to each other one
     if codec != NONE:
-        sums, gathered, scattered = CompressionPlan.of_deltas(codec, facts, reduces_chunks).collectives(workers)
+        sums, gathered, scattered = CompressionPlan.of_deltas(codec, facts).collectives(workers)
         direct = gathered + scattered
     nbytes = (workers - 1) * (2 * sum(sums) / workers + sum(direct))
     # Tensors are not split.

@@ -54,7 +54,7 @@ class LocalSGDCosts(CostModel[LocalSGDOptions]):
         round_bytes = bytes_for(facts.model.trainable_bytes + extra_bytes, workers)
         rounds = pattern.rounds(facts, config)
         if pattern.compress != NONE:
-            round_bytes = CompressionPlan.of_deltas(pattern.compress, facts, config.reduces_chunks).bytes_sent(
+            round_bytes = CompressionPlan.of_deltas(pattern.compress, facts).bytes_sent(
                 extra_bytes, workers, bytes_for, transport
             )
         dtypes = ", ".join(dict.fromkeys(p.dtype for p in facts.model.params if p.trainable))

@@ -34,7 +34,7 @@ class Fragment:
         self.exact_weights = needs_exact_weights(ctx)
         self.params = params
         self.link = link
-        self.delta = make_buffers(params, link, compress, seed=seed, reduces_chunks=ctx.config.reduces_chunks)
+        self.delta = make_buffers(params, link, compress, seed=seed)
         self.anchor = FlatBuffers(params, SoloLink(), first=self.delta.first)
         self.outer_params = [nn.Parameter(flat) for flat in self.anchor.buffers]
         self.weight = 0.0

@@ -239,7 +239,7 @@ class LocalSGD(LocalSGDOptions):
             result.append(f"{frozen} frozen parameter tensor(s) are neither exchanged nor optimized.")
         if self.compress != NONE:
             part, senders = self.averaged_part(facts, config.workers)
-            result += CompressionPlan.of_deltas(self.compress, part, config.reduces_chunks).notes(senders)
+            result += CompressionPlan.of_deltas(self.compress, part).notes(senders)
         if self.island == config.workers and self.outer == Outer.presets["average"]:
             result.append(
                 f"All workers are in one island, so averaging changes nothing. --pattern {self.within} gives the same "
@@ -439,7 +439,7 @@ class LocalSGDResolver(OptionResolver[LocalSGD]):
         part, workers = pattern.averaged_part(facts, config.workers)
         pause_every = min(config.eval_every or steps, config.save_every or steps)
         islands = pattern.num_islands(config.workers)
-        return choose_options(given, part, steps, workers, islands, pause_every, config.reduces_chunks)
+        return choose_options(given, part, steps, workers, islands, pause_every)
 
     def suggested_options(self, facts: Facts, config: Config) -> dict[str, Any]:
         if self.pattern.is_streaming or self.needs_speed:

@@ -7,7 +7,6 @@ Each pattern turns its options into a ``ModelSplit``, which records which worker
 from __future__ import annotations
 
 import copy
-import dataclasses
 import statistics
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
@@ -149,8 +148,7 @@ class SplitPattern(Pattern):
         )
 
     def split_for(self, facts: Facts, config: Config) -> ModelSplit:
-        split = self.for_run(config).split(facts, config.workers)
-        return dataclasses.replace(split, reduces_chunks=config.reduces_chunks)
+        return self.for_run(config).split(facts, config.workers)
 
     def roles(self, workers: int) -> tuple[Role, ...]:
         layout = self.layout(workers)

@@ -72,7 +72,6 @@ class FullModel:
     def __init__(self, ctx: Context) -> None:
         #: Whether each worker divides its gradients by its own weight, because it cannot know those of the others.
         self.receives_means = needs_exact_weights(ctx)
-        self.sums_rows_in_order = ctx.config.spreads_tables
         assert ctx.elastic.endpoint is not None
         self.task = ctx.task
         self.total_steps = ctx.total_steps
@@ -160,7 +159,6 @@ class ShardStore:
     """
 
     receives_means = False  # see ``FullModel``
-    sums_rows_in_order = False
 
     def __init__(
         self,
@@ -172,7 +170,6 @@ class ShardStore:
         self.layout = layout
         self.pattern = pattern
         self.receives_means = full_model.receives_means
-        self.sums_rows_in_order = full_model.sums_rows_in_order
         #: The parameter objects that the optimizer receives and may keep references to. Their data is later redirected
         #: to this shard's memory. A single server uses the model's own parameters, because hooks may inspect the model.
         self.optimizer_params = full_model.params
@@ -379,7 +376,7 @@ class ShardStore:
             values.mul_(factor)
         shape = (len(self.tables[k]), self.layout.tables[k].width)
         gradient = torch.sparse_coo_tensor(indices[None], values, shape, check_invariants=False)
-        return IndexedRows(*summed_rows(gradient, self.sums_rows_in_order))
+        return IndexedRows(*summed_rows(gradient, in_order=True))
 
     def _scales(self, pushed: Sequence[PushedGradient]) -> list[float]:
         if not self.receives_means:

@@ -134,11 +134,11 @@ class WorkerReplica(Replica):
     """A replica whose parameters are held and updated by the servers."""
 
     why_buffers_fixed = "the buffers that servers hold were determined before training"
+    sums_rows_in_order = True
 
     def __init__(self, ctx: Context, connection: ServerConnection) -> None:
         self.connection = connection
         self.tables: list[PulledRows] = []
-        self.sums_rows_in_order = ctx.config.spreads_tables
         pattern = cast(ParameterServer, ctx.pattern)
         # Start with any valid local batch index. Each order sets the actual one.
         index = ctx.rank % pattern.workload.num_local_batches(ctx.world)

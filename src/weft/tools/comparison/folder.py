@@ -14,8 +14,8 @@ from weft.errors import RunFolderError
 from weft.resilience.deletion import clear_trial
 from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
+from weft.storage.migrations import equivalent_digests
 from weft.storage.run_folder import RunFolder
-from weft.tasks.identity import equivalent_digests
 from weft.tools.comparison.results import Comparison
 
 SAVED = "comparison.json"

@@ -22,6 +22,7 @@ from weft.errors import ConfigError, DataError, Interrupted, TaskError, WeftErro
 from weft.events import read_events
 from weft.report.measurement import Goal, MeasuredRun
 from weft.report.progress import ProgressObserver
+from weft.storage.migrations import mixed_scores_warnings
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.advice import (
     advise,
@@ -348,6 +349,7 @@ class Trials(ABC):
                 *self._stopped(every),
                 *goal_warnings(rows, goal),
                 *device_warnings(every),
+                *mixed_scores_warnings(self.folder),
             ],
             asked_network=self.asked.network,
             hosts=self.hosts,

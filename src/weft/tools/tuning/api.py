@@ -27,7 +27,7 @@ from weft.report.audience import progress_console
 from weft.report.notebook import in_notebook
 from weft.report.trackers import check_installed, parse_trackers
 from weft.scripts.launch.trials import is_script
-from weft.tasks.identity import equivalent_digests
+from weft.storage.migrations import equivalent_digests, mixed_scores_warnings
 from weft.tools.tuning.database_url import DatabaseURL
 from weft.tools.tuning.definition import DEFAULT_PATTERN, Definition, StudyRequest
 from weft.tools.tuning.importance import importance
@@ -362,6 +362,8 @@ def _report(study: Study, storage: Storage, watcher: SearchWatcher, display: Api
     """Write the study's page, and print its table."""
     from weft.tools.tuning.page import write_page  # imported late, because jinja2 is slow to load
 
+    for text in mixed_scores_warnings(storage.folder):
+        watcher.on_warning(text)
     try:
         with storage.locked():  # several launchers may finish at the same time
             write_page(study)

@@ -108,7 +108,6 @@ def recorded(count: int) -> Measurements:
         pytest.param(WithBuffer, {}, {}, 8, id="running buffer"),
         pytest.param(RandomLoss, {}, {}, 8, id="unchecked loss"),
         pytest.param(Contrastive, {}, {}, 1, id="coupled loss"),
-        pytest.param(Tokens, {}, {"counts_rows": False}, 8, id="run of an earlier version"),
         pytest.param(Tokens, {}, {"measured": recorded(7)}, 7, id="recorded number"),
     ],
 )
@@ -119,6 +118,5 @@ def test_only_new_runs_of_a_divisible_task_get_fewer_microbatches(
     config = make_config(task(), pattern, "local", {}, {}, BATCH, 2, partition="shuffle", steps=2, device="cpu")
     config = replace(config, grain_bytes=1, **stored)  # as for a large model
     facts = preflight(PreflightRequest(task(), pattern, config))
-    assert PipelineFacts.of(facts) is not None
     assert PipelineFacts.of(facts).microbatches == expected
     assert settings_of(config, facts).microbatches == expected, "a remedy for a lack of memory starts from that number"

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 
-import msgspec
 import pytest
 import torch
 from tests.support.patterns.split import Compressible, CompressibleNet, Pair
@@ -13,7 +12,6 @@ from tests.support.tiers import rest_soak
 from torch import nn
 
 import weft
-from weft.config import Config
 from weft.data.seeding import key_int
 from weft.driver.request import make_config
 from weft.engine.preflight.request import PreflightRequest
@@ -62,21 +60,18 @@ class PureBf16(Regression):
 
 
 @pytest.mark.parametrize(
-    ("task", "is_old_run", "layers", "warning"),
+    ("task", "layers", "warning"),
     [
-        (Mixed(), False, {"0.0", "1.up", "1.down", "2.up", "2.down", "3"}, ""),
-        (Mixed(), True, set(), ""),
-        (ReadsDtype(), False, set(), "the loss changes"),
-        (WritesToView(), False, {"0", "1.0", "4"}, ""),
-        (PureBf16(), False, set(), "small updates"),
+        (Mixed(), {"0.0", "1.up", "1.down", "2.up", "2.down", "3"}, ""),
+        (ReadsDtype(), set(), "the loss changes"),
+        (WritesToView(), {"0", "1.0", "4"}, ""),
+        (PureBf16(), set(), "small updates"),
     ],
 )
 @pytest.mark.usefixtures("small_heap")
-def test_only_what_autocast_rounds_is_gathered_in_half(task, is_old_run, layers, warning):
-    stored = msgspec.to_builtins(make_config(task, BF16, "local", {}, {}, 24, 2, partition="shuffle"))
-    if is_old_run:
-        del stored["gathers_bf16"]
-    facts = preflight(PreflightRequest(task, BF16, msgspec.convert(stored, Config)))
+def test_only_what_autocast_rounds_is_gathered_in_half(task, layers, warning):
+    config = make_config(task, BF16, "local", {}, {}, 24, 2, partition="shuffle")
+    facts = preflight(PreflightRequest(task, BF16, config))
     assert {name.rpartition(".")[0] for name in ShardingFacts.of(facts).gathered_in_half} == layers
     assert [warning in text for text in facts.findings.warnings if "bfloat16" in text] == [True] * bool(warning)
 

@@ -120,7 +120,7 @@ class PrivateBatchLoader(BatchLoader):
 def make_batch_loader(dataset: Any, ctx: Context, name: str) -> BatchLoader:
     """Create the loader of the "training" or "validation" set."""
     workload = ctx.pattern.workload
-    if ctx.config.keys_examples and not workload.forms_own_batches:
+    if not workload.forms_own_batches:
         return KeyedBatchLoader(dataset, ctx, name)
     kind = PrivateBatchLoader if workload.has_private_data else BatchLoader
     return kind(dataset, ctx.task, ctx.device, ctx.facts.model.casting)

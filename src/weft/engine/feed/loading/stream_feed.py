@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 import torch
 
+from weft.config import MARKED
 from weft.data.partition import Indices
 from weft.data.sampler import Draw, bounds_of, opposite, part_of
 from weft.data.seeding import keyed
@@ -26,7 +27,6 @@ from weft.verification import BatchSchedule
 MAX_SPARE_BATCHES = 8  # the most spare batches that a stream offers
 SHARD_CHUNK = 32  # the examples that are read from one shard in a row
 LONG_REPLAY = 256  # batches
-MARKED = "weft/marked"  # the key of a state and its mark; earlier versions saved the bare state
 
 
 class StreamFeed:
@@ -134,9 +134,7 @@ class StreamFeed:
         return {MARKED: (self.reader.state, mark)}
 
     def load_stream_state(self, state: Any) -> None:
-        mark = None
-        if isinstance(state, dict) and MARKED in state:
-            state, mark = state[MARKED]
+        state, mark = state[MARKED] if state else (None, None)  # a joining worker gets only the position
         self.reader.begin(self.reader.epoch, [Cursor(offset=self.position, state=state, mark=mark)])
         if self.loaders.is_auto and self.position > LONG_REPLAY * self.size:
             self.loaders.count = 1  # a loader that starts later may have to replay the stream a second time

@@ -64,8 +64,7 @@ class StreamReader:
             self._progress_s = min(PROGRESS_S, ctx.config.deadline_s / 5)
             if not facts.is_stream_random:
                 self.prefetching = nullcontext
-            if ctx.config.keys_examples:
-                self.threads = one_thread  # as in a loader
+            self.threads = one_thread  # as in a loader
         self._state: Any = None  # the stream's state_dict after the latest chunk, if it was recorded
         self._mark: tuple[int, Any, list[Any]] | None = None  # of the cursor that was read last
         self._is_loader = False

@@ -74,7 +74,7 @@ class ReplicaPlan(AxisPlan):
         parts = [split.held_part(p) for p in self.summed(params) if p.name not in split.duplicated_params]
         why = "each worker's optimizer keeps the momentum of its own shard"
         optimizer = replace(self.facts.optimizer, momentum=None, why_no_momentum=why)
-        return CompressionPlan(split.codec, parts, optimizer, split.hosts_along(self.name), split.reduces_chunks)
+        return CompressionPlan(split.codec, parts, optimizer, split.hosts_along(self.name))
 
     def memory(self, params: Sequence[ParamFact], transport: str) -> dict[str, int]:
         memory = {}

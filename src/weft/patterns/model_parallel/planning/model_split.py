@@ -41,7 +41,6 @@ class ModelSplit:
         reshard_after_forward: Whether a block's parameters are freed between its forward and backward passes.
         accumulate: Number of micro-batches per step.
         choice: The run's schedule and stages. Without one, those that are predicted to be fastest are assumed.
-        reduces_chunks: See ``COMPATIBILITY_FLAGS``.
     """
 
     facts: Facts
@@ -51,7 +50,6 @@ class ModelSplit:
     reshard_after_forward: bool = True
     accumulate: int = 1
     choice: PipelineChoice | None = None
-    reduces_chunks: bool = False
 
     @cached_property
     def planner(self) -> PipelinePlanner:

@@ -98,7 +98,7 @@ def choose_microbatches(trial: SplitTrial, facts: Facts) -> int:
         with full_precision(), wrapped(BlockForward, "checkpoint", lambda _, forward, run, *tensors: run()):
             activations = activation_bytes(tried.model, tried.batches, tried.local_batch)
     rows = math.inf
-    is_neutral = config.counts_rows and is_division_neutral(facts)
+    is_neutral = is_division_neutral(facts)
     if is_by_size(trial) and is_neutral and not pattern.micro_tokens:
         rows = probe_briefly(partial(activation_rows, tried, tried.local_batch), trial.few, tried.microbatch)
 

@@ -29,7 +29,7 @@ def learn(trial: SplitTrial, facts: Facts) -> Facts:
     facts = facts.with_family(sharding)
 
     options = pattern.step_options
-    if not (options.uses_autocast and tried.config.gathers_bf16):
+    if not options.uses_autocast:
         return facts
     loss = trial.loss_of(tried.microbatch)
     return with_half_gathers(options.autocast_dtype, tried, facts, loss)

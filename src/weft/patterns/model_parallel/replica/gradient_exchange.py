@@ -97,7 +97,6 @@ class SplitMean(GradientAllReduce):
             seed=replica.seed,
             steps=steps,
             whole=uncompressed,
-            reduces_chunks=replica.ctx.config.reduces_chunks,
         )
 
     def _make_running(self, only: Collection[str] | None = None) -> RunningBuffers:

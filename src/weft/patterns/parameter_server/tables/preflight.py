@@ -196,7 +196,7 @@ def learn(pattern: Pattern, tried: TriedTask, facts: Facts) -> Facts:
         model, params=params, initial_values=initial_values, build=replace(model.build, sliced_tables=sliced)
     )
     facts = replace(facts, model=model, optimizer=replace(facts.optimizer, state_bytes=state_bytes))
-    spread = [p.name for p in params if p.sparse and p.trainable] if tried.config.spreads_tables else []
+    spread = [p.name for p in params if p.sparse and p.trainable]
     return facts.with_family(replace(TableFacts.of(facts), spread_tables=spread))
 
 
