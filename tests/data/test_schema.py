@@ -111,7 +111,7 @@ def test_invalid_or_ambiguous_text_is_rejected(path):
         (TEXT + "1,1,1e19,icu", "64-bit"),
         (TEXT + "1,1,1,icu,1", "line 4 is not a CSV record of 4 cells"),
         (TEXT + "Total,,3,\n", "footer=1"),
-        (TEXT.encode() + b"1,\xe9,1,icu", r"line 4, column 'icd9'.*encoding="),
+        (TEXT.encode() + b"1,\xe9,1,icu", r"line 4: .*encoding="),
         ("age," + TEXT, "2 columns named 'age'"),
     ]:
         with pytest.raises(DataError, match=message):

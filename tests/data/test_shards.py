@@ -328,9 +328,7 @@ def test_text_that_is_not_utf8_is_named_with_its_line(tmp_path: Path) -> None:
     lines = [f"line {i}".encode() for i in range(3000)]
     lines[2345] = b"caf\xe9"
     (tmp_path / "a.txt").write_bytes(b"\n".join(lines))
-    refused(
-        Shards(tmp_path / "a.txt", buffer_mb=TINY), "a.txt, line 2346", "byte 4 (0xe9)", "encoding=cp1252", "'café'"
-    )
+    refused(Shards(tmp_path / "a.txt", buffer_mb=TINY), "a.txt, line 2346", "0xe9", "encoding=cp1252")
 
 
 def test_parquet_that_is_damaged(tmp_path: Path) -> None:

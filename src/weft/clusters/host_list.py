@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from weft.errors import ConfigError, Incompatible, reject_urls
+from weft.utils.text_encoding import default_encoding
 
 ENTRY = re.compile(r"(?P<name>\w[\w.@-]{0,252})(?:(?::|\s+slots=)(?P<slots>\d{1,4}))?", re.ASCII)
 MAX_FILE_BYTES = 1 << 20
@@ -47,8 +48,8 @@ def _read(path: Path) -> str:
         raise ConfigError(f"Cannot read the list of hosts {str(path)!r}: {error.strerror}.") from error
     if len(data) > MAX_FILE_BYTES:
         raise ConfigError(f"{str(path)!r} is larger than 1 MB. Use a file with one host per line.")
-    encoding = "utf-16" if data[:2] in (b"\xff\xfe", b"\xfe\xff") else "utf-8-sig"
-    return re.sub(r"#[^\r\n]*", "", data.decode(encoding, errors="replace"))
+    # Host names are ASCII, so a replaced byte is either in a comment or makes its entry invalid.
+    return re.sub(r"#[^\r\n]*", "", data.decode(default_encoding(data), errors="replace"))
 
 
 def _share(given: Mapping[str, int | None], workers: int | None) -> dict[str, int]:

@@ -27,9 +27,8 @@ from weft.data.formats import (
 )
 from weft.data.schema import DTYPES, Schema
 from weft.data.tables.column_types import check_stray_quotes
-from weft.data.tables.encodings import decoded
-from weft.data.tables.files import identify, plain, shortened
-from weft.data.tables.layout import allow_long_cells, as_declared, declared_format, lines_before
+from weft.data.tables.files import decode, identify, lines_before, plain, shortened
+from weft.data.tables.layout import allow_long_cells, as_declared, declared_format
 from weft.data.tables.records import pieces, record_ends
 from weft.errors import ConfigError, DataError
 
@@ -122,6 +121,7 @@ class DeclaredCsv(Declared):
         ends = record_ends(text, quoted=True, base=table.begin, path=path, end=table.end)
         for part in pieces(ends, table.begin, part_bytes, most, path):
             data = part.read(text)
+            decode(data, part.begin, text, path)
             check_stray_quotes(data, part, table, text)
             first, *_ = self.convert(_csv_records(data, path, layout, line), path, table.decimal).values()
             scan.cuts.append(part.end)
@@ -138,7 +138,7 @@ def _csv_records(data: bytes, path: str, layout: Mapping[str, Any], line: int) -
     separator = layout["separator"]
     begin = 0
     for end in chain.from_iterable(record_ends(io.BytesIO(data), quoted=True)):
-        span = decoded(data[begin:end])
+        span = data[begin:end].decode(errors="replace")  # a stored index may cover invalid bytes in undeclared columns
         begin = end
         line += span.count("\n")
         text = allow_long_cells(span.lstrip("\r\n"))

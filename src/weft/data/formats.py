@@ -22,21 +22,23 @@ from weft.data.partition import Indices
 from weft.data.remote import file_size
 from weft.data.tables.column_types import ERROR_PREFIX, ColumnTypes, TextColumns
 from weft.data.tables.columns import Columns, Lazy
-from weft.data.tables.encodings import AUTO, is_valid, not_utf8
 from weft.data.tables.files import (
+    AUTO,
     CHUNK,
     RAW,
     SPREADSHEETS,
     Content,
     check_no_sheet,
+    decode,
     identify,
+    lines_before,
     plain,
     shortened,
     temporary,
     text_start,
 )
 from weft.data.tables.foreign_tables import uncalculated
-from weft.data.tables.layout import TableFormat, TableOptions, lines_before, open_table
+from weft.data.tables.layout import TableFormat, TableOptions, open_table
 from weft.data.tables.records import MAX_LINE_BYTES, NEWLINE, RecordSpan, check_length, pieces, record_ends
 from weft.errors import ConfigError, DataError
 from weft.storage.bounded_json import TOO_DEEP, has_too_deep_line, is_too_deep
@@ -231,10 +233,12 @@ class Windows(Format):
         content = None
         begin = 0
         if self.encoding != RAW:
-            remedy = f"Use a text file, or set encoding={RAW} to read the bytes unchanged."
-            content = identify(file, path, encoding=self.encoding, cure=remedy)
+            content = identify(file, path, encoding=self.encoding)
             check_no_sheet(content, path)
             file = plain(file, path, content)
+            # Check only the start, so that the scan does not download the whole file.
+            file.seek(0)
+            decode(file.read(CHUNK), 0, file, path, final=False)
             begin = text_start(file)
         size = file_size(file)
         end = self.end(size) if self.end else size
@@ -254,7 +258,7 @@ class Windows(Format):
 class Lines(Format):
     """Text files in which each line, without its line ending, is a record.
 
-    By default, the encoding is UTF-8 unless the first bytes indicate UTF-16 or UTF-32.
+    By default, the encoding is UTF-8 unless the first four bytes indicate UTF-16 or UTF-32.
     """
 
     name = "lines"
@@ -294,8 +298,7 @@ class Lines(Format):
 
     def check(self, data: bytes, part: RecordSpan, text: BinaryIO, path: str) -> int:
         """Validate the lines of one part, and return its number of records."""
-        if not is_valid(data):
-            raise not_utf8(path, data, lines_before(text, part.begin) + 1)
+        decode(data, part.begin, text, path)
         return part.lines
 
     def read(self, file: BinaryIO, entry: FileIndex, part: int, schema: Mapping[str, Any]) -> TextLines:
@@ -364,11 +367,7 @@ class TextLines:
         out = np.empty(len(rows), object)
         for k, row in enumerate(rows.tolist()):
             begin, end = self.bounds[row]
-            line = self.data[begin:end].rstrip(b"\r\n")
-            try:
-                out[k] = line.decode()
-            except UnicodeDecodeError as error:
-                raise not_utf8(self.path, line, self.first + row + 1) from error
+            out[k] = self.data[begin:end].rstrip(b"\r\n").decode()
         return out
 
 

@@ -11,8 +11,7 @@ from decimal import Decimal
 from typing import Any
 from unicodedata import normalize
 
-from weft.data.tables.encodings import AUTO, is_utf8
-from weft.data.tables.files import cell_text, shortened
+from weft.data.tables.files import AUTO, cell_text, shortened
 from weft.errors import ConfigError
 
 DTYPES = {"float": "float64", "int": "int64", "bool": "bool", "str": "object", "category": "int64"}
@@ -63,8 +62,6 @@ class Column:
         missing_numbers = {float(text) for text in missing if is_numeric and NUMBER.fullmatch(text)}
 
         def parse(text: str, decimal: str) -> Any:
-            if not text.isascii() and not is_utf8(text):
-                raise ValueError("is not UTF-8. Set encoding= to the file's encoding, such as cp1252")
             if self.type == "str":
                 return text
             if self.type == "bool":

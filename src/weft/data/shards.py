@@ -36,8 +36,7 @@ from weft.data.remote import absolute, file_size
 from weft.data.scanned_file import ScannedFile
 from weft.data.schema import Schema
 from weft.data.tables.columns import Columns, Lazy
-from weft.data.tables.encodings import AUTO
-from weft.data.tables.files import CHUNK, open_file, uncompressed_name
+from weft.data.tables.files import AUTO, CHUNK, open_file, uncompressed_name
 from weft.data.tables.layout import TableOptions
 from weft.data.unpacked import UnpackedFiles
 from weft.errors import BucketUnavailable, ConfigError, DataError

@@ -19,8 +19,7 @@ import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from weft.data.tables.encodings import AUTO
-from weft.data.tables.files import shortened
+from weft.data.tables.files import AUTO, shortened
 from weft.data.tables.layout import SEPARATORS, TableFormat, TableOptions
 from weft.errors import ConfigError, DataError, UnknownName
 from weft.settings.options import check_positive

@@ -17,8 +17,7 @@ from torch.utils.data import TensorDataset
 
 from weft.data import Shards
 from weft.data.formats import Windows
-from weft.data.tables.encodings import AUTO, check_encoding
-from weft.data.tables.files import CHUNK, RAW, identify, open_file, plain
+from weft.data.tables.files import AUTO, CHUNK, RAW, check_encoding, identify, open_file, plain
 from weft.errors import DataError
 from weft.task import Defaults
 from weft.tasks.codelm import LEARNED, VOCABULARY, ByteLM, entropy
@@ -110,11 +109,10 @@ class Text(ByteLM):
     def _opened(self, path: str) -> Iterator[tuple[BinaryIO, int]]:
         """Yield a binary file with the uncompressed content of ``path``, together with its size in bytes.
 
-        The content is converted to UTF-8, unless the encoding is "raw". Files that are not text are not rejected here,
-        because ``Shards`` rejects them when it scans the training data.
+        The content is converted to UTF-8, unless the encoding is "raw".
         """
         with open_file(path) as file:
-            text = plain(file, path, identify(file, path, encoding=self.encoding, cure=""))
+            text = plain(file, path, identify(file, path, encoding=self.encoding))
             yield text, os.fstat(text.fileno()).st_size
 
     @staticmethod

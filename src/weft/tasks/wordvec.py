@@ -32,8 +32,7 @@ from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
 from weft.data.seeding import keyed
-from weft.data.tables.encodings import AUTO, check_encoding
-from weft.data.tables.files import open_file, read_text
+from weft.data.tables.files import AUTO, check_encoding, open_file, read_text
 from weft.errors import ConfigError, DataError, UnknownName
 from weft.settings.options import check_positive
 from weft.task import Defaults, Task

@@ -39,9 +39,9 @@ def test_invalid_lists(hosts, workers, message):
         parse_hosts(hosts, workers)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
 def test_a_file_may_have_comments_and_the_slots_of_mpi(tmp_path, encoding):
-    (path := tmp_path / "hosts").write_bytes("a slots=2\r\n\r\n# b, c\r\nd:0  # servers\r\ne".encode(encoding))
+    (path := tmp_path / "hosts").write_bytes("a slots=2\r\n\r\n# b, Köln\r\nd:0  # servers\r\ne".encode(encoding))
     assert parse_hosts(f"@{path}") == {"a": 2, "d": 0, "e": 1}
 
 

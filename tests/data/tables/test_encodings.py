@@ -1,28 +1,29 @@
-"""Legacy encodings are never guessed.
-
-Column names and values are rejected until the encoding is specified, and the error lists the encodings that fit.
-"""
+"""UTF-8 and UTF-16 open without an option. Any other encoding gives an error that names ``encoding=``."""
 
 from __future__ import annotations
 
+import gzip
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 from tests.support.data.series import read_column
 
-from weft.data import Shards
+from weft.data import Schema, Shards
+from weft.data.formats import Windows
 from weft.data.shards import Reader
+from weft.data.tables.files import CHUNK, Content
 from weft.errors import ConfigError, DataError
 from weft.tasks.wordvec import WordVec
 
 LOADS = [980 + 7.25 * k for k in range(12)]
 
 
-def write(path: Path, names: tuple[str, str, str], word: str, encoding: str, last: str = "") -> Path:
+def write(path: Path, names: tuple[str, str, str], word: str, encoding: str) -> Path:
     rows = [f"2024-01-{k + 1:02};{load};{word}" for k, load in enumerate(LOADS)]
-    path.write_bytes("\n".join([";".join(names), *rows, last]).encode(encoding))
+    path.write_bytes("\n".join([";".join(names), *rows, ""]).encode(encoding))
     return path
 
 
@@ -32,58 +33,69 @@ def read(path: Path, **options: Any) -> Any:
     return reader.records(np.arange(len(reader)))
 
 
-def test_non_utf8_column_names_require_the_encoding_option(tmp_path: Path) -> None:
-    names = ("Дата", "Нагрузка", "Город")
-    path = write(tmp_path / "t.csv", names, "Москва", "cp1251")
-    for attempt in (lambda: read(path), lambda: read_column(path, "1")):
-        with pytest.raises(DataError, match=r"t.csv, line 1: .* not UTF-8.*encoding=cp1251 reads 'Дата'") as caught:
+@pytest.mark.parametrize(
+    ("line", "text"),
+    [(1, "day;load;Город"), (3000, "2024-01-01;5.5;Москва"), (5000, "Итого;5.5;")],
+    ids=["header", "unused column", "total"],
+)
+def test_a_legacy_encoding_requires_the_option(tmp_path: Path, line: int, text: str) -> None:
+    lines = ["day;load;city", *["2024-01-01;5.5;7"] * 4999]
+    lines[line - 1] = text
+    path = tmp_path / "t.csv"
+    path.write_bytes("\n".join(lines).encode("cp1251"))
+    for attempt in (
+        lambda: read(path, buffer_mb=0.05),
+        lambda: read(path, schema=Schema({"load": float})),
+        lambda: read(path, format=Windows(8, 8, encoding="auto")),
+        lambda: read_column(path, "load"),
+    ):
+        with pytest.raises(DataError, match=rf"t.csv, line {line}: the byte 0x.. is not UTF-8.*encoding="):
             attempt()
-        assert "cp1252" not in str(caught.value)
-    records = read(path, encoding="cp1251")
-    assert tuple(records) == names
-    assert records["Нагрузка"].tolist() == LOADS
-    assert set(records["Город"]) == {"Москва"}
+    assert set(read(path, encoding="cp1251")["load"]) == {5.5}
 
 
-def test_only_what_is_used_needs_an_encoding(tmp_path: Path) -> None:
-    """Title rows above the header and the values of other columns need no encoding."""
-    path = write(tmp_path / "t.csv", ("day", "load", "city"), "Москва", "cp1251")
-    path.write_bytes("Отчёт\n\n".encode("cp1251") + path.read_bytes())
-    assert read(path)["load"].tolist() == read_column(path, "load").tolist() == LOADS
-    with pytest.raises(DataError, match="line 4: .*encoding=cp1251 reads 'Москва'"):
-        read(path)["city"]
+@pytest.mark.parametrize(
+    ("text", "saved", "encoding"),
+    [
+        ("Дата и нагрузка\n", "utf-16-le", "auto"),
+        ("一 one\n", "utf-16-le", "auto"),  # starts with a zero byte, as big-endian ASCII does
+        ("day and load\n", "utf-16-le", "utf-16-be"),
+        ("day and load\n", "utf-16", "cp1252"),
+    ],
+)
+def test_utf16_is_never_read_with_another_codec(tmp_path: Path, text: str, saved: str, encoding: str) -> None:
+    path = tmp_path / "t.txt"
+    path.write_bytes((text * 3).encode(saved))
+    with pytest.raises(DataError, match="contains binary data. Set encoding="):
+        read(path, encoding=encoding)
+    assert read(path, encoding=saved).tolist() == [text.strip()] * 3
 
 
-WORDS = {
-    "cp1252": "Größe",
-    "cp1250": "wartość",
-    "cp1251": "значение",
-    "cp1253": "τιμή",
-    "cp1254": "değer",
-    "cp1255": "ערך",
-    "cp1256": "القيمة",
-    "cp1257": "reikšmė",
-    "cp932": "気温",
-    "gb18030": "温度",
-    "cp949": "온도",
-    "mac_roman": "Größe",
-    "cp866": "Значение",
-}
+def test_a_stray_nul_is_not_binary_data(tmp_path: Path) -> None:
+    (tmp_path / "t.txt").write_text("a line of text\n" * 9 + "padded\0\n")
+    assert read(tmp_path / "t.txt")[-1] == "padded\0"
 
 
-@pytest.mark.parametrize("encoding", WORDS)
-def test_error_lists_the_right_encoding_among_at_most_five(tmp_path: Path, encoding: str) -> None:
-    path = write(tmp_path / "t.csv", ("day", "load", WORDS[encoding]), "x", encoding)
-    with pytest.raises(DataError) as caught:
-        read(path)
-    message = caught.value.message
-    assert f"encoding={encoding} reads '{WORDS[encoding]}'" in message
-    assert message.count("encoding=") <= 5
+def test_windows_accept_a_character_at_the_end_of_the_checked_start(tmp_path: Path) -> None:
+    (tmp_path / "t.txt").write_bytes(b"a" * (CHUNK - 1) + "éa".encode())
+    assert Shards(tmp_path / "t.txt", format=Windows(8, 8, encoding="auto")).scan()
 
 
-def test_a_total_row_in_a_legacy_encoding_is_skipped(tmp_path: Path) -> None:
-    path = write(tmp_path / "t.csv", ("day", "load", "city"), "x", "cp1251", last=f"Итого;{sum(LOADS)};")
-    assert read_column(path, "load").tolist() == read(path)["load"].tolist() == LOADS
+@pytest.mark.parametrize("schema", [None, Schema({"load": float})])
+@pytest.mark.parametrize("content", [None, Content("gzip"), Content(returns=True)])
+def test_a_stored_index_reads_what_a_scan_rejects(tmp_path: Path, content: Content | None, schema: Any) -> None:
+    """Version 0.8 indexed tables with invalid bytes in unused columns, and compressed files under any suffix."""
+    path = write(tmp_path / "t.csv", ("day", "load", "city"), "Koln", "ascii")
+    shards = Shards(path, schema=schema)
+    index = shards.scan()
+    data = path.read_bytes().replace(b"Koln", "Köln".encode("cp1252"))
+    if content:
+        data = gzip.compress(data) if content.packed else data.replace(b"\n", b"\r")
+    path.write_bytes(data)
+    stat = path.stat()
+    entry = msgspec.structs.replace(index.files[0], size=stat.st_size, mtime_ns=stat.st_mtime_ns, content=content)
+    stored = msgspec.structs.replace(index, files=[entry])
+    assert Reader(shards, shards.same(stored)).records(np.arange(len(LOADS)))["load"].tolist() == LOADS
 
 
 def test_non_breaking_space_as_thousands_separator_in_cp1252(tmp_path: Path) -> None:
@@ -113,7 +125,7 @@ def test_mixed_line_endings(tmp_path: Path, ends: tuple[str, str]) -> None:
 
 def test_a_line_with_too_many_cells_in_an_old_encoding(tmp_path: Path) -> None:
     (tmp_path / "t.csv").write_bytes(("a,b\nx,1\nGröße,2,3\n" + "y,4\n" * 9).encode("cp1252"))
-    with pytest.raises(DataError, match="line 3: .* not UTF-8.*encoding=cp1252 reads 'Größe'"):
+    with pytest.raises(DataError, match="line 3: .* not UTF-8.*encoding="):
         read(tmp_path / "t.csv")
     with pytest.raises(DataError, match="line 3 has 3 cells, but the table has 2"):
         read(tmp_path / "t.csv", encoding="cp1252")

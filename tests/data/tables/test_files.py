@@ -111,11 +111,13 @@ FORMS: dict[str, tuple[str, str | bytes]] = {
     "bzip2": ("t.csv.bz2", bz2.compress(table().encode())),
     "xz": ("t.csv.xz", lzma.compress(table(";", german).encode("utf-16"))),
     "zstd": ("t.csv.zst", zstd(table())),
+    "suffix in capitals": ("T.CSV.GZ", gzip.compress(table().encode())),
     "zip": ("t.zip", packed("t.csv")),
     "spreadsheet": ("t.xlsx", spreadsheet([NAMES, *ROWS])),
     "web page": ("t.xls", page()),
     "web page with open cells": ("t.csv", page(closed=False)),
     "web page in an old encoding": ("t.xls", page('<meta charset="windows-1252">').encode("cp1252")),
+    "web page converted to UTF-8": ("t.xls", page('<meta charset="windows-1252">')),
     "XML of Excel 2003": ("t.xls", excel_2003()),
 }
 RARE_FORMS = {
@@ -383,7 +385,6 @@ def test_ids_with_an_e_are_not_parsed_as_floats(tmp_path: Path, form: str) -> No
 def test_invalid_columns_raise_only_when_accessed(tmp_path: Path) -> None:
     rows = ["used,strange", *(f"{k},{k}" for k in range(99)), "99,oops"]
     (tmp_path / "t.csv").write_text("\n".join(rows))
-    (tmp_path / "old.csv").write_bytes(table().encode("cp1252"))
     records = read(tmp_path / "t.csv")
     assert records["used"].sum() == 4950
     with pytest.raises(
@@ -392,13 +393,8 @@ def test_invalid_columns_raise_only_when_accessed(tmp_path: Path) -> None:
         records["strange"]
     assert each(records)[3]["used"] == 3
     assert read(tmp_path / "t.csv", format=Csv(types={"strange": "string"}))["strange"][99] == "oops"
-    records = read(tmp_path / "old.csv")
-    assert records["load"].tolist() == [row[1] for row in ROWS]
-    with pytest.raises(DataError, match=r"old.csv, line 2: .* is not UTF-8.*encoding=cp1252 reads 'Málaga'"):
-        records["place"]
-    assert read(tmp_path / "old.csv", encoding="cp1252")["place"].tolist() == [row[3] for row in ROWS]
-    with pytest.raises(UnknownName, match="Unknown column 'lode'. Did you mean 'load'"):
-        records["lode"]
+    with pytest.raises(UnknownName, match="Unknown column 'usde'. Did you mean 'used'"):
+        records["usde"]
 
 
 def test_parquet_columns_with_nulls_are_readable(tmp_path: Path) -> None:
@@ -596,9 +592,7 @@ def test_text_in_other_encodings(tmp_path: Path) -> None:
         assert bytes(test.tensors[0][-1].numpy()) in text.encode()
     assert all(found == words["plain.txt"] for found in words.values())
     assert "café" in words["plain.txt"]
-    with pytest.raises(
-        DataError, match=r"old.txt, line 1: byte 8 \(0xe9\) is not UTF-8.*encoding=cp1252 reads 'señora'"
-    ):
+    with pytest.raises(DataError, match=r"old.txt, line 1: the byte 0xe9 is not UTF-8.*encoding=cp1252"):
         WordVec(text=str(tmp_path / "old.txt")).corpus()
 
 
@@ -606,10 +600,14 @@ def test_empty_binary_corrupt_or_missing_files_are_rejected(tmp_path: Path) -> N
     (tmp_path / "empty.txt").touch()
     (tmp_path / "picture.txt").write_bytes(b"\x89PNG\r\n" + bytes(range(256)) * 9)
     (tmp_path / "cut.txt.gz").write_bytes(gzip.compress(b"some text " * 999)[:-20])
+    (tmp_path / "packed.txt").write_bytes(gzip.compress(b"some text " * 999))
+    (tmp_path / "plain.txt.gz").write_text("some text " * 999)
     for name, words in (
         ("empty.txt", "empty.txt is empty"),
-        ("picture.txt", "picture.txt is not a text file: it is a PNG image"),
-        ("cut.txt.gz", "cut.txt.gz cannot be decompressed: it is corrupt or truncated"),
+        ("picture.txt", "picture.txt is not utf-8 text: it contains binary data"),
+        ("packed.txt", "packed.txt is not utf-8 text.*needs its usual suffix"),
+        ("plain.txt.gz", "plain.txt.gz cannot be decompressed as gzip.*correct its suffix"),
+        ("cut.txt.gz", "cut.txt.gz cannot be decompressed as gzip.*download it again"),
         ("none.txt", "none.txt cannot be read: No such file"),
         ("", "cannot be read: Is a directory"),
     ):

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import torch
 
-from weft.data.tables.encodings import AUTO
+from weft.data.tables.files import AUTO
 from weft.data.tables.layout import TableOptions
 from weft.tasks.series import read_segments
 from weft.tasks.series_data.missing_values import Missing

@@ -22,13 +22,10 @@ import numpy.typing as npt
 from weft.data.partition import Indices
 from weft.data.tables.cells import MISSING, MOSTLY
 from weft.data.tables.columns import Columns, Lazy
-from weft.data.tables.encodings import decoded, is_valid, not_utf8
-from weft.data.tables.files import shortened
+from weft.data.tables.files import decode, lines_before, shortened
 from weft.data.tables.layout import (
-    Parsed,
     TableFormat,
     allow_long_cells,
-    lines_before,
     matches,
     parse,
     quoting_error,
@@ -115,7 +112,6 @@ class ColumnTypes:
         self.filled = dict.fromkeys(self.kinds, 0)
         self.strange = dict.fromkeys(self.kinds, 0)
         self.examples: dict[str, tuple[RecordSpan, str]] = {}
-        self.not_utf8: dict[str, str] = {}
         self._has_long = False  # whether any integer reaches EXACT
         self._codes = codes(table.separator)
 
@@ -142,9 +138,8 @@ class ColumnTypes:
     def inspect_part(self, part: RecordSpan, data: bytes) -> tuple[int, dict[str, PartType]]:
         """Return the part's number of records, and the type of each column that is not yet known to be text."""
         open_ones = {name: kind for name, kind in self.kinds.items() if kind != "string"}
-        if not data.isascii():
-            self._check_utf8(data, part)
         if open_ones and all(kind in NUMERIC for kind in open_ones.values()) and not matches(data, self._codes):
+            decode(data, part.begin, self.file, self.table.path)
             if quick := self._parse_numeric(data, part, open_ones):
                 check_stray_quotes(data, part, self.table, self.file)
                 return quick
@@ -198,19 +193,9 @@ class ColumnTypes:
     def _type(self, name: str) -> str:
         kind = self.given.get(name) or self._kind(name)
         why = ""
-        if kind == "string" or name in self.examples:
-            why = self.not_utf8.get(name, "")
-        if not why and kind in NUMERIC and name in self.kinds:
+        if kind in NUMERIC and name in self.kinds:
             why = self._strange(name) if name in self.examples else self.table.doubts.get(name, "")
         return ERROR_PREFIX + why if why else kind
-
-    def _check_utf8(self, data: bytes, part: RecordSpan) -> None:
-        if is_valid(data):
-            return
-        columns = _parse_text(data, part, self.table, self.file).table
-        if names := {name for name in columns.column_names if not _is_utf8(columns[name])} - set(self.not_utf8):
-            error = not_utf8(self.table.path, data, lines_before(self.file, part.begin) + 1)
-            self.not_utf8 |= dict.fromkeys(names, error.message)
 
     def _kind(self, name: str) -> str:
         kind = self.kinds[name]
@@ -238,16 +223,6 @@ def _common_type(*kinds: str) -> str:
     return "double" if "double" in kinds else MAY_BE_IDS
 
 
-def _is_utf8(column: Any) -> bool:
-    import pyarrow as pa
-
-    try:
-        column.cast(pa.binary()).cast(pa.string())
-    except pa.ArrowInvalid:
-        return False
-    return True
-
-
 def codes(separator: str) -> str:
     """Return a regular expression that matches cells such as 02139 and 12E3, which may be IDs."""
     separator = re.escape(separator)
@@ -257,9 +232,10 @@ def codes(separator: str) -> str:
 def records_in(data: bytes, part: RecordSpan, table: TableFormat, file: BinaryIO, *only: str) -> Any:
     """Parse a part into an Arrow table of strings, limited to the columns in ``only`` if any are given.
 
-    Raises DataError if a record has the wrong number of cells or invalid quoting.
+    Raises DataError if a record is not UTF-8, or has the wrong number of cells or invalid quoting.
     """
-    parsed = _parse_text(data, part, table, file, only)
+    decode(data, part.begin, file, table.path)
+    parsed = parse(data, table, None, only or None)
     if b'\\"' in data and (escape := re.search(ESCAPED % re.escape(table.separator).encode(), data)):
         line = lines_before(file, part.begin) + data.count(b"\n", 0, escape.start()) + 1
         raise quoting_error(table.path, line, line)
@@ -311,20 +287,9 @@ def _has_numbers(rows: list[list[bytes]]) -> bool:
     return any(all(re.fullmatch(rb"\s*-?\d[\d.]*\s*", cell) for cell in column) for column in zip(*rows, strict=True))
 
 
-def _parse_text(data: bytes, part: RecordSpan, table: TableFormat, file: BinaryIO, only: Iterable[str] = ()) -> Parsed:
-    import pyarrow as pa
-
-    try:
-        return parse(data, table, None, only or None)
-    except pa.ArrowInvalid as error:
-        if is_valid(data):
-            raise
-        raise not_utf8(table.path, data, lines_before(file, part.begin) + 1) from error
-
-
 def numbered_records(data: bytes, table: TableFormat) -> Iterator[tuple[int, list[str]]]:
     """Yield the 1-based line number at which each record in ``data`` starts, and the record's cells."""
-    lines = io.StringIO(allow_long_cells(decoded(data)), newline="")
+    lines = io.StringIO(allow_long_cells(data.decode()), newline="")
     reader = csv.reader(lines, delimiter=table.separator, skipinitialspace=True)
     before = 0
     for cells in reader:

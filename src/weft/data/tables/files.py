@@ -1,6 +1,6 @@
-"""Detection and conversion of compressed files, spreadsheets, text encodings and classic Mac line endings.
+"""Conversion of compressed files, spreadsheets, text encodings and classic Mac line endings.
 
-``identify`` inspects the first bytes of a file and returns a serializable ``Content``. ``plain`` uses it to provide the
+``identify`` describes a file with a serializable ``Content``. ``plain`` uses that description to provide the
 file as UTF-8 text. Plain files are read in place, and all others are converted into an anonymous temporary file.
 """
 
@@ -29,33 +29,24 @@ from typing import Any, BinaryIO, cast
 import msgspec
 
 from weft.data.remote import open_binary
-from weft.data.tables.encodings import AUTO, check_encoding, is_surely_utf8, marked_encoding, not_utf8, unless_utf8
+from weft.data.scanned_file import read_at
 from weft.data.tables.foreign_tables import as_csv
 from weft.errors import ConfigError, DataError
+from weft.utils.text_encoding import default_encoding
 from weft.utils.urls import is_url
 
 CHUNK = 1 << 20  # bytes read at a time
+AUTO = "auto"
 RAW = "raw"  # pseudo-encoding that reads the bytes unchanged
 MARK = codecs.BOM_UTF8
 
-#: Magic numbers of common binary formats, for error messages.
-BINARY_MAGIC = {
-    b"%PDF": "a PDF document",
-    b"\x89PNG": "a PNG image",
-    b"\xff\xd8\xff": "a JPEG image",
-    b"\x7fELF": "an executable",
-    b"SQLite format 3": "an SQLite database",
-    b"PAR1": "a Parquet file",
-    b"\x93NUMPY": "a NumPy array",
-    b"\x80\x04": "a Python pickle",
-    b"\x80\x05": "a Python pickle",
-}
-COMPRESSION_MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
-#: Compression suffixes, which do not indicate the format of the content.
-COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zip")
+COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zip": "zip"}
 SPREADSHEETS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
-OLD_OFFICE = b"\xd0\xcf\x11\xe0"
-CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\f\x1b\0\x1a"})  # fixed-width exports may contain a few NULs
+WORKBOOK_STARTS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # web portals also give HTML and CSV a spreadsheet's suffix
+CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\f\x1b\x1a"})
+MAX_CONTROL_SHARE = 0.03  # fixed-width exports may contain a few NULs
+SWAPPED_NEWLINE = "\u0a00".encode()  # a line feed in UTF-16 that was decoded with the wrong byte order
+MIN_CONTINUATION_BYTES = 10  # a legacy encoding may have fewer by chance
 DAMAGED = (
     EOFError,
     OSError,
@@ -109,25 +100,28 @@ def _near(path: str) -> str:
     return ""
 
 
+def check_encoding(encoding: str) -> str:
+    """Return Python's canonical name for ``encoding``, or raise ConfigError if it is unknown."""
+    try:
+        return encoding if encoding == AUTO else codecs.lookup(encoding).name
+    except LookupError as error:
+        raise ConfigError(
+            f"encoding={encoding!r} is not a known encoding. Use one such as utf-8, cp1252 (Western Windows), cp1250, "
+            "utf-16 or shift_jis, or remove the option."
+        ) from error
+
+
 def identify(
-    file: BinaryIO,
-    path: str,
-    *,
-    encoding: str = AUTO,
-    sheet: str = "",
-    cure: str = "Use a text file, or save this file as text.",
-    by_first_line: bool = False,
+    file: BinaryIO, path: str, *, encoding: str = AUTO, sheet: str = "", by_first_line: bool = False
 ) -> Content:
-    """Detect the compression, encoding and line endings of a file.
+    """Determine the compression, encoding and line endings of a file.
 
     Args:
         file: The open file.
-        path: File name for error messages.
-        encoding: A codec name, ``"raw"`` to skip detection, or ``"auto"``, which assumes UTF-8 unless the first bytes
-            indicate UTF-16 or UTF-32.
+        path: The file's name, whose suffix determines the compression.
+        encoding: A codec name, ``"raw"`` for the unchanged bytes, or ``"auto"`` for ``default_encoding``.
         sheet: Name of the sheet to read from a spreadsheet.
-        cure: Advice to append to the error for a binary file. An empty string disables the check for binary files.
-        by_first_line: Whether only the first line determines the encoding and the line endings.
+        by_first_line: Whether only the first line determines the line endings.
 
     Raises:
         DataError: If the file is empty, corrupt or binary.
@@ -135,29 +129,42 @@ def identify(
     """
     if encoding == RAW:
         return Content()
-    check_encoding(encoding)
     file.seek(0)
     head = file.read(CHUNK)
     if not head:
         raise DataError(f"{path} is empty (0 bytes). Check the program that wrote it.")
-    packed = _detect_compression(head, file)
-    if packed == "spreadsheet":
-        return Content(packed, sheet=_sheet(file, path, sheet))
+    suffix = os.path.splitext(path)[1].lower()
+    if suffix in SPREADSHEETS and head.startswith(WORKBOOK_STARTS):
+        return Content("spreadsheet", sheet=_sheet(file, path, sheet))
     if sheet:
         raise ConfigError(f"sheet={sheet!r} applies only to spreadsheets, but {path} is not one. Remove the option.")
-    if packed:
+    if packed := COMPRESSIONS.get(suffix, ""):
         head = next(_unpacked(file, path, packed), b"")
     if not head:
         raise DataError(f"{path} is empty after decompression. Check the program that wrote it.")
-    found = marked_encoding(head[:4] if by_first_line else head) if encoding == AUTO else unless_utf8(encoding)
-    if encoding != AUTO and found and not found.startswith("utf") and is_surely_utf8(head):
+    codec = check_encoding(default_encoding(head) if encoding == AUTO else encoding)
+    found = "" if codec in ("utf-8", "utf-8-sig", "ascii") else codec
+    if found and not found.startswith("utf") and _is_surely_utf8(head):
         raise ConfigError(f"{path} is UTF-8, and encoding={encoding} would garble its text. Remove the option.")
     text = head.decode(found, "replace").encode() if found else head
-    if cure:
-        _check_is_text(text, path, cure)
+    # Decoding does not fail on control characters, although they show that the codec or the suffix is wrong.
+    num_controls = len(text) - len(text.translate(None, CONTROLS))
+    if num_controls > MAX_CONTROL_SHARE * len(text) or (found and SWAPPED_NEWLINE in text):
+        raise DataError(
+            f"{path} is not {codec} text: it contains binary data. Set encoding= if it is text in another encoding, "
+            f"such as utf-16-le. A compressed file or spreadsheet needs its usual suffix, such as .gz or .xlsx."
+        )
     if by_first_line:
         return Content(packed, found, returns=bool(re.match(rb"[^\r\n]*\r+[^\r\n]", text)))
     return Content(packed, found, _ends_with_returns(text))
+
+
+def _is_surely_utf8(head: bytes) -> bool:
+    try:
+        text = codecs.getincrementaldecoder("utf-8")().decode(head)  # the last character may be incomplete
+    except UnicodeDecodeError:
+        return False
+    return head.startswith(MARK) or len(head) - len(text) >= MIN_CONTINUATION_BYTES
 
 
 def _ends_with_returns(text: bytes) -> bool:
@@ -192,18 +199,39 @@ def text_start(file: BinaryIO) -> int:
     return len(MARK) if file.read(len(MARK)) == MARK else 0
 
 
+def decode(data: bytes, begin: int, file: BinaryIO, path: str, *, final: bool = True) -> str:
+    """Decode ``data``, which starts at offset ``begin`` of a file that ``plain`` has returned.
+
+    Pass ``final=False`` if ``data`` may end within a character. Raises DataError if it is not UTF-8.
+    """
+    try:
+        return codecs.utf_8_decode(data, "strict", final)[0]
+    except UnicodeDecodeError as error:
+        line = lines_before(file, begin) + data.count(b"\n", 0, error.start) + 1
+        raise DataError(
+            f"{path}, line {line}: the byte {data[error.start]:#04x} is not UTF-8. Save the file as UTF-8, or specify "
+            "its encoding, such as encoding=cp1252 for Western Windows."
+        ) from error
+
+
+def lines_before(file: BinaryIO, place: int) -> int:
+    """Return the number of lines before byte offset ``place``, without moving the file position."""
+    count = 0
+    at = 0
+    while at < place and (chunk := read_at(file, at, min(CHUNK, place - at))):
+        count += chunk.count(b"\n")
+        at += len(chunk)
+    return count
+
+
 def read_text(path: str, encoding: str = AUTO) -> str:
     """Read an entire text file into memory, decompressing and decoding it as needed."""
     with open_file(path) as file:
         content = identify(file, path, encoding=encoding)
         check_no_sheet(content, path)
         text = plain(file, path, content)
-        text.seek(text_start(text))
-        data = text.read()
-    try:
-        return data.decode()
-    except UnicodeDecodeError as error:
-        raise not_utf8(path, data) from error
+        begin = text.seek(text_start(text))
+        return decode(text.read(), begin, text, path)
 
 
 def check_no_sheet(content: Content, path: str) -> None:
@@ -214,23 +242,9 @@ def check_no_sheet(content: Content, path: str) -> None:
 
 
 def shortened(text: str, most: int = 60) -> str:
-    """Truncate ``text`` and replace undecodable characters, for use in a message."""
+    """Truncate ``text`` and replace lone surrogates, for use in a message."""
     text = text[: most + 1].encode(errors="replace").decode()
     return text if len(text) <= most else f"{text[: most - 4]} ..."
-
-
-def _detect_compression(head: bytes, file: BinaryIO) -> str:
-    for magic, name in COMPRESSION_MAGIC.items():
-        if head.startswith(magic):
-            return name
-    if head.startswith(OLD_OFFICE):
-        return "spreadsheet"
-    if head.startswith((b"PK\x03\x04", b"PK\x05\x06")):
-        with zipfile.ZipFile(file) as archive:
-            names = archive.namelist()
-        is_office = any(name.startswith("xl/") for name in names) or "mimetype" in names
-        return "spreadsheet" if is_office else "zip"
-    return ""
 
 
 def _unpacked(file: BinaryIO, path: str, packed: str) -> Iterator[bytes]:
@@ -243,9 +257,10 @@ def _unpacked(file: BinaryIO, path: str, packed: str) -> Iterator[bytes]:
         openers: dict[str, Callable[[Any], Any]] = {"gzip": gzip.open, "bz2": bz2.open, "xz": lzma.open, "zstd": _zstd}
         yield from _chunks(openers[packed](file))
     except DAMAGED as error:
-        locked = "encrypted" in str(error)
-        why = "it is password-protected" if locked else f"it is corrupt or truncated ({error})"
-        raise DataError(f"{path} cannot be decompressed: {why}. Extract it manually, or download it again.") from error
+        raise DataError(
+            f"{path} cannot be decompressed as {packed} ({error}). If it has another format, correct its suffix. "
+            "Otherwise, extract it manually, or download it again."
+        ) from error
 
 
 def _zstd(file: BinaryIO) -> BinaryIO:
@@ -278,7 +293,7 @@ def uncompressed_name(path: str) -> str:
     For a ZIP archive, this is the name of the file inside it. Other paths are returned unchanged.
     """
     stem, suffix = os.path.splitext(path)
-    if suffix.lower() not in COMPRESSION_SUFFIXES:
+    if suffix.lower() not in COMPRESSIONS:
         return path
     if suffix.lower() == ".zip" and (is_url(path) or os.path.isfile(path)):
         with open_file(path) as file:
@@ -292,15 +307,8 @@ def _chunks(file: BinaryIO) -> Iterator[bytes]:
         yield chunk
 
 
-def _check_is_text(text: bytes, path: str, cure: str) -> None:
-    known = next((what for magic, what in BINARY_MAGIC.items() if text.startswith(magic)), "")
-    strange = len(text) - len(text.translate(None, CONTROLS)) + max(0, text.count(0) - len(text) // 100)
-    if known or strange > 0.02 * len(text):
-        raise DataError(f"{path} is not a text file: it {f'is {known}' if known else 'contains binary data'}. {cure}")
-
-
 def _decoded(chunks: Iterator[bytes], path: str, content: Content) -> Iterator[bytes]:
-    errors = "strict" if content.encoding else "surrogateescape"  # invalid UTF-8 is reported when it is used
+    errors = "strict" if content.encoding else "surrogateescape"  # ``decode`` reports the line of invalid UTF-8
     decoder: Any = codecs.getincrementaldecoder(content.encoding or "utf-8")(errors)
     if content.returns:
         decoder = io.IncrementalNewlineDecoder(decoder, translate=True)

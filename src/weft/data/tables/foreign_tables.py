@@ -52,10 +52,14 @@ def detect_foreign_format(head: bytes) -> str:
 
 
 def stated_encoding(head: bytes) -> str:
-    """Return the encoding that an HTML or XML page declares, or "" if it declares none that Python knows."""
+    """Return the encoding that an HTML or XML page declares, or "" if it declares none that Python knows.
+
+    The result is also "" for valid UTF-8, because an editor keeps the declaration when it converts a page.
+    """
     found = CHARSET.search(head[:4096])
+    is_utf8 = head.decode(errors="ignore").encode() == head
     try:
-        return codecs.lookup(found[1].decode()).name if found else ""
+        return codecs.lookup(found[1].decode()).name if found and not is_utf8 else ""
     except LookupError:
         return ""
 

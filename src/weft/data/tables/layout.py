@@ -32,8 +32,7 @@ from weft.data.tables.cells import (
     rough_int,
     trimmed,
 )
-from weft.data.tables.encodings import AUTO, check_encoding, decoded, decoded_by_all, is_utf8, is_valid, not_utf8
-from weft.data.tables.files import CHUNK, Content, identify, plain, shortened, text_start
+from weft.data.tables.files import AUTO, CHUNK, Content, check_encoding, decode, identify, plain, shortened, text_start
 from weft.data.tables.foreign_tables import HTML, detect_foreign_format, stated_encoding
 from weft.data.tables.number_format import find_decimal
 from weft.data.tables.records import MAX_LINE_BYTES, line_too_long, record_ends
@@ -141,7 +140,7 @@ def open_table(
     from_sheet = content.packed == "spreadsheet"
     head = read_at(text, 0, CHUNK)
     if not from_sheet and (form := detect_foreign_format(head)):
-        encoding = content.encoding or ("" if form != HTML or is_valid(head) else stated_encoding(head))
+        encoding = content.encoding or (stated_encoding(head) if form == HTML else "")
         content = msgspec.structs.replace(content, form=form, encoding=encoding)
         text = plain(file, path, content)
         options = replace(options, separator=",") if form == HTML else options
@@ -165,7 +164,7 @@ def detect_format(
     rows = [rows[k] for k in filled]
     cells = [cells[k] for k in filled]
     width = _width(cells)
-    first, names = _checked_header(file, rows, cells, separator, options.header, path)
+    first, names = _checked_header(rows, cells, separator, options.header, path)
     body = [fit(c, width) for c in cells[first:] if len(trimmed(c)) <= width]
     kinds = _kinds(body, width)
     columns = _column_names(names, body, width)
@@ -183,7 +182,7 @@ def detect_format(
 
 
 def _checked_header(
-    file: BinaryIO, rows: list[SampledRow], cells: list[list[str]], separator: str, header: str, path: str
+    rows: list[SampledRow], cells: list[list[str]], separator: str, header: str, path: str
 ) -> tuple[int, list[str]]:
     """Find and validate the header. Return the index of the first record in ``rows``, and the header's names."""
     width = _width(cells)
@@ -191,8 +190,6 @@ def _checked_header(
     first, names = find_header(cells, lines, width, header, path)
     if separator == " " and (row := next((k for k in range(first) if names and cells[k][:width] == names), -1)) >= 0:
         names = _one_word_each(cells[row], rows[row], names, header, path)
-    if not all(map(is_utf8, names)):
-        raise not_utf8(path, read_at(file, 0, CHUNK))
     if first and names and names[0] == "" and len(cells[first - 1]) == width - 1:
         _check_row_names(cells[first:], rows[first], width, path)
     return first, names
@@ -367,7 +364,7 @@ def _first_rows(file: BinaryIO, path: str, max_line_bytes: int) -> list[SampledR
             raise line_too_long(f"{path}, line {first_line}", max_line_bytes)
         if at < 0 and rows and not whole:  # the row continues past the data that was read
             break
-        text = decoded(data[start:stop])
+        text = decode(data[start:stop], begin + start, file, path)
         if text.strip():
             rows.append(SampledRow(begin + start, begin + stop, first_line, text))
         start = stop
@@ -549,7 +546,7 @@ def _end(file: BinaryIO, path: str, begin: int, separator: str, kinds: list[str]
         at = data.rfind(b"\n", 0, end) + 1
         if at == 0 and start > begin:
             break
-        text = decoded(data[at:end])
+        text = decode(data[at:end], start + at, file, path, final=False)
         verdict = num_left_out < int(footer) if footer != AUTO else _is_total(text, separator, kinds)
         if verdict is False:
             break
@@ -595,9 +592,7 @@ def _is_total(text: str, separator: str, kinds: list[str]) -> bool | None:
 
 
 def _is_total_label(cell: str) -> bool:
-    """Return True if the cell is a word for "total". Legacy encodings are tried if it is not valid UTF-8."""
-    readings = [cell] if is_utf8(cell) else [text for _, text in decoded_by_all(cell.encode(errors="surrogateescape"))]
-    return any(TOTAL.fullmatch(text.rstrip(":")) for text in readings)
+    return bool(TOTAL.fullmatch(cell.rstrip(":")))
 
 
 # -- records
@@ -614,7 +609,7 @@ def parse(
 ) -> Parsed:
     """Parse the records in ``data`` into columns, which are strings unless ``kinds`` specifies a type.
 
-    Raises ArrowInvalid if a conversion fails, or if a line is malformed and ``data`` is not valid UTF-8.
+    Raises ArrowInvalid if a conversion fails.
     """
     import pyarrow as pa
     from pyarrow import csv as pacsv
@@ -641,14 +636,14 @@ def parse(
         pacsv.ParseOptions(
             delimiter=table.separator,
             newlines_in_values=True,
-            invalid_row_handler=skip if is_valid(data) else None,  # the handler requires valid UTF-8
+            invalid_row_handler=skip,
         ),
         pacsv.ConvertOptions(
             column_types=types,
             include_columns=list(types),
             null_values=MISSING,
             decimal_point=table.decimal,
-            check_utf8=False,
+            check_utf8=False,  # a stored index may cover invalid bytes in columns that its run does not use
         ),
     )
     return Parsed(parsed.rename_columns([names[k] for k in kept]), blank, wrong)
@@ -674,13 +669,3 @@ def matches(data: bytes, expression: str) -> bool:
         pa.large_binary(), 1, [None, pa.py_buffer(np.array([0, len(data)])), pa.py_buffer(data)]
     )
     return bool(pc.match_substring_regex(whole, expression)[0].as_py())
-
-
-def lines_before(file: BinaryIO, place: int) -> int:
-    """Return the number of lines before byte offset ``place``, without moving the file position."""
-    count = 0
-    at = 0
-    while at < place and (chunk := read_at(file, at, min(CHUNK, place - at))):
-        count += chunk.count(b"\n")
-        at += len(chunk)
-    return count

@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from weft.data.tables.cells import AMOUNTS, MISSING, is_number, plain_amount
-from weft.data.tables.encodings import decoded
 from weft.errors import DataError
 
 GROUPS = {".": ",'\u2019 \u00a0\u202f", ",": ".'\u2019 \u00a0\u202f"}  # thousands separators for each decimal separator
@@ -112,11 +111,7 @@ def numbers(texts: Any, decimal: str) -> Any:
             return pc.cast(texts, pa.float64())
         except pa.ArrowInvalid:
             pass
-    try:
-        trimmed = pc.utf8_trim_whitespace(texts)
-    except pa.ArrowInvalid:
-        trimmed = pc.ascii_trim_whitespace(texts)
-    trimmed = pc.replace_substring(trimmed, "\u2212", "-")  # Unicode minus sign
+    trimmed = pc.replace_substring(pc.utf8_trim_whitespace(texts), "\u2212", "-")  # Unicode minus sign
     empty = pc.or_kleene(pc.is_null(trimmed), pc.is_in(trimmed, pa.array(MISSING)))
     groups = GROUPS[decimal]
     mark = re.escape(decimal)
@@ -144,17 +139,13 @@ def amounts(texts: Any, decimal: str) -> Amounts:
     This covers currencies ("$ 12"), accounting negatives ("(12)" and "12-"), percentages ("12 %" is 0.12) and Indian
     digit grouping ("10,00,000"). The result also lists the units that were found.
     """
-    import pyarrow as pa
     from pyarrow import compute as pc
 
     try:
         values = numbers(texts, decimal)
         units = pc.if_else(pc.not_equal(values, 0), "", None)
-    except NotNumber as error:
-        try:
-            plain = pc.replace_substring(pc.utf8_trim_whitespace(texts), "\u2212", "-")
-        except pa.ArrowInvalid:  # the text is in a legacy encoding
-            raise error from None
+    except NotNumber:
+        plain = pc.replace_substring(pc.utf8_trim_whitespace(texts), "\u2212", "-")
         units = pc.replace_substring_regex(plain, BESIDE_UNIT, "")
         for pattern, replacement in AMOUNTS:
             plain = pc.replace_substring_regex(plain, pattern, replacement)
@@ -173,5 +164,4 @@ def amounts(texts: Any, decimal: str) -> Amounts:
 
 
 def text_at(texts: Any, row: int) -> str:
-    value = texts[row].as_buffer()
-    return "" if value is None else decoded(value.to_pybytes())
+    return texts[row].as_py() or ""

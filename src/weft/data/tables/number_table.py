@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterator, Sequence
 
 from weft.data.tables.column_types import numbered_records, records_in
-from weft.data.tables.files import CHUNK, open_file, shortened
-from weft.data.tables.layout import TableOptions, lines_before, open_table
+from weft.data.tables.files import CHUNK, lines_before, open_file, shortened
+from weft.data.tables.layout import TableOptions, open_table
 from weft.data.tables.number_format import NotNumber, numbers
 from weft.data.tables.records import pieces, record_ends
 from weft.errors import DataError

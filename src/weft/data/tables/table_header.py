@@ -25,8 +25,7 @@ from weft.data.tables.cells import (
     rough_value,
     trimmed,
 )
-from weft.data.tables.encodings import AUTO
-from weft.data.tables.files import shortened
+from weft.data.tables.files import AUTO, shortened
 from weft.errors import ConfigError, DataError
 
 

@@ -9,7 +9,7 @@ import numpy as np
 import numpy.typing as npt
 
 from weft.data.tables.cells import PLAIN
-from weft.data.tables.encodings import AUTO
+from weft.data.tables.files import AUTO
 from weft.errors import DataError, UnknownName
 
 Values = npt.NDArray[np.float64]

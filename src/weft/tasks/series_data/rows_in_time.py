@@ -9,9 +9,9 @@ from typing import Any, BinaryIO
 
 from weft.data.tables.cells import is_number, kind_of_cells
 from weft.data.tables.column_types import records_in
-from weft.data.tables.encodings import decoded
 from weft.data.tables.files import shortened
 from weft.data.tables.layout import SAMPLE, TableFormat
+from weft.data.tables.number_format import text_at
 from weft.data.tables.records import RecordSpan
 from weft.errors import DataError
 from weft.tasks.series_data.date_order import (
@@ -92,7 +92,7 @@ class TimeOrder:
         self._check_one_series(column, order)
         if clock := time_parser(self._spread(column), order):
             texts = self.texts(column)
-            self.gaps = find_gaps(lambda row: clock(_cell(texts[row])), len(texts))
+            self.gaps = find_gaps(lambda row: clock(text_at(texts, row).strip()), len(texts))
 
     def _check_tells_time(self, column: str, cells: Sequence[str]) -> None:
         """Raise DataError if it is unclear whether a descending numeric column means that the newest row is first.
@@ -154,13 +154,8 @@ class TimeOrder:
         return _filled(texts[:: 1 + len(texts) // (SAMPLE * len(self.parts))])
 
 
-def _cell(text: Any) -> str:
-    data = text.as_buffer()
-    return "" if data is None else decoded(data.to_pybytes()).strip()
-
-
 def _cells(column: Any) -> list[str]:
-    return [decoded(cell or b"").strip() for cell in column.cast("binary").to_pylist()]
+    return [(cell or "").strip() for cell in column.to_pylist()]
 
 
 def _filled(column: Any) -> list[str]:

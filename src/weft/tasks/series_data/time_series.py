@@ -10,10 +10,9 @@ from typing import Any, BinaryIO
 import numpy as np
 
 from weft.data.tables.column_types import line_of, records_in
-from weft.data.tables.encodings import AUTO, is_utf8, not_utf8
-from weft.data.tables.files import CHUNK, open_file, shortened
+from weft.data.tables.files import AUTO, CHUNK, lines_before, open_file, shortened
 from weft.data.tables.foreign_tables import uncalculated
-from weft.data.tables.layout import SAMPLE, TableFormat, TableOptions, lines_before, open_table
+from weft.data.tables.layout import SAMPLE, TableFormat, TableOptions, open_table
 from weft.data.tables.number_format import NotNumber, amounts, text_at
 from weft.data.tables.records import RecordSpan, pieces, record_ends
 from weft.errors import DataError
@@ -122,8 +121,6 @@ class _Column:
 
     def _error(self, texts: Any, row: int, data: bytes, part: RecordSpan, *, is_missing: bool) -> DataError:
         value, first = text_at(texts, row), lines_before(self.file, part.begin)
-        if not is_utf8(value):
-            return not_utf8(self.table.path, data, first + 1)
         what = f"contains {shortened(value)!r}" if value.strip() else "is empty"
         if is_missing and not value.strip() and (why := self.why_empty()):
             remedy = why
