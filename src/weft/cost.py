@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
+from weft.utils.formatting import format_seconds
+
 SLOT_BYTES = 4096  # on torch.distributed, each call first gathers a slot with its signature and any small data
 SLOT_HEAD_BYTES = 24
 LATENCY_FRACTION = 0.05  # the target ratio of a bucket's latency to its transfer time
@@ -115,9 +117,8 @@ def choose(nbytes: int, world: int, speed: LinkSpeed | None = None) -> Algorithm
     eligible = [a for a in COLLECTIVES if nbytes <= MAX_COPIED_BYTES or a in ("ring", "halving")]
     seconds = {a: all_reduce_seconds(a, nbytes, world, of) for a in eligible}
     first, *others = sorted(eligible, key=lambda a: seconds[a])
-    return AlgorithmChoice(
-        first, f"{_ms(seconds[first])} predicted; {', '.join(f'{a} {_ms(seconds[a])}' for a in others)}"
-    )
+    alternatives = ", ".join(f"{a} {format_seconds(seconds[a])}" for a in others)
+    return AlgorithmChoice(first, f"{format_seconds(seconds[first])} predicted; {alternatives}")
 
 
 def choose_broadcast(nbytes: int, world: int, speed: LinkSpeed | None = None) -> str:
@@ -167,10 +168,6 @@ def _bisect(holds: Callable[[int], bool], below: int, above: int) -> int:
         middle = (below + above) // 2
         below, above = (below, middle) if holds(middle) else (middle, above)
     return above
-
-
-def _ms(seconds: float) -> str:
-    return f"{1000 * seconds:.3g} ms"
 
 
 # Bytes

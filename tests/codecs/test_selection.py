@@ -11,17 +11,7 @@ from tests.support.comm.codec_probes import BF16, TOPK, UNCOMPRESSED, probe_of
 from tests.support.facts import changed, facts_of
 from tests.support.few_examples import few_examples
 
-from weft.codecs.selection import (
-    MIN_GAIN,
-    CodecChoice,
-    ExchangeOption,
-    advice,
-    break_even,
-    choose,
-    format_rate,
-    format_time,
-    hidden_share,
-)
+from weft.codecs.selection import MIN_GAIN, CodecChoice, ExchangeOption, advice, break_even, choose, hidden_share
 from weft.codecs.spec import delays_updates
 from weft.cost import LinkSpeed
 from weft.driver.planning.auto_choices import candidates_of
@@ -186,14 +176,3 @@ def test_the_advice_is_a_sentence() -> None:
     hidden = advice(probe_of(slow, choose(UNCOMPRESSED, [TOPK], slow, 25_000_000, 20.0), 20.0))
     assert hidden.startswith("Send gradients uncompressed: at 100 Mbit/s")
     assert "43x faster with topk:0.01" in hidden
-
-
-@pytest.mark.parametrize(
-    ("rate", "words"), [(12.5e6, "100 Mbit/s"), (999.9e3 / 8, "1 Mbit/s"), (1e12, "8 Tbit/s"), (math.inf, "any")]
-)
-def test_rates_are_formatted_in_bits_per_second(rate: float, words: str) -> None:
-    assert format_rate(rate) == words
-
-
-def test_times_have_three_digits() -> None:
-    assert [format_time(s) for s in (1.2345e-5, 0.05, 123.4)] == ["12.3 us", "50 ms", "123 s"]

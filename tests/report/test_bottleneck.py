@@ -92,7 +92,7 @@ CASES: dict[str, tuple[list[MemberTotals], RunSetup, str, str]] = {
         LOADER,
         HERE,
         "loading",
-        r"worker 1 takes 30.1 ms per step to load.*others take 0.1 ms.*Use --balance auto",
+        r"worker 1 takes 30.1 ms per step to load.*others take 100 us.*Use --balance auto",
     ),
     "each a little late in turn": (
         [worker(compute=10, wait=6, skew=6)] * 3,

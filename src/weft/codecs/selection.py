@@ -12,6 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from weft.cost import LinkSpeed
+from weft.utils.formatting import format_bytes, format_rate, format_seconds
 
 #: The step speedup that a codec must provide over no compression, and over the best earlier candidate.
 MIN_GAIN = 1.2
@@ -116,15 +117,15 @@ def choose(
         if best.cost_s(speed, between_s) >= required * way.cost_s(speed, between_s):
             best = way
     begin = (
-        f"at {format_rate(speed.bytes_per_s)}, exchanging {format_size(nbytes)} takes "
-        f"{format_time(whole.seconds(speed))} uncompressed"
+        f"at {format_rate(speed.bytes_per_s)}, exchanging {format_bytes(nbytes)} takes "
+        f"{format_seconds(whole.seconds(speed))} uncompressed"
     )
     if best is whole:
-        beside = f" next to {format_time(between_s)} of compute" if between_s else ""
+        beside = f" next to {format_seconds(between_s)} of compute" if between_s else ""
         return CodecChoice(whole.compress, f"{begin}{beside}, and no codec makes that {MIN_GAIN:g}x faster")
     gain = whole.seconds(speed) / best.seconds(speed)
     return CodecChoice(
-        best.compress, f"{begin} and {format_time(best.seconds(speed))} compressed, a {gain:.2g}x speedup"
+        best.compress, f"{begin} and {format_seconds(best.seconds(speed))} compressed, a {gain:.2g}x speedup"
     )
 
 
@@ -159,37 +160,3 @@ def advice(probe: Probe) -> str:
         f"Send gradients uncompressed: {choice.why} (the exchange alone would be {gain:.2g}x faster with "
         f"{best.compress})."
     )
-
-
-def format_rate(bytes_per_s: float) -> str:
-    """Format a bandwidth in bits per second, such as "95.2 Mbit/s" for 11_900_000."""
-    return _scaled(8 * bytes_per_s, ["bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s"])
-
-
-def format_size(nbytes: float) -> str:
-    return _scaled(nbytes, ["B", "kB", "MB", "GB", "TB"])
-
-
-def format_time(seconds: float) -> str:
-    return _scaled(seconds * 1e6, ["us", "ms", "s"])
-
-
-def _scaled(value: float, units: Sequence[str]) -> str:
-    if not math.isfinite(value):
-        return "any"
-    value, unit = scale_to_unit(value, units)
-    return f"{value:g} {unit}"
-
-
-def scale_to_unit(value: float, units: Sequence[str]) -> tuple[float, str]:
-    """Return ``value`` scaled to a suitable unit and rounded to three significant digits, and that unit.
-
-    Rounding comes first, so that 999,700 bytes become 1 MB rather than 1000 kB.
-    """
-    value = float(f"{value:.3g}")
-    last = len(units) - 1
-    for unit in units[:last]:
-        if abs(value) < 1000:
-            return value, unit
-        value = float(f"{value / 1000:.3g}")
-    return value, units[last]

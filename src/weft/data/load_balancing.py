@@ -13,6 +13,8 @@ import statistics
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from weft.utils.formatting import format_seconds
+
 HALF = 8  # steps in each half of the measurement window
 GAIN = 0.05  # minimum predicted reduction of the slowest worker's time, as a fraction
 MAX_FIXED = 0.5  # upper bound on a / t; see `estimate_fixed_costs`
@@ -107,10 +109,6 @@ def decide(
     return Rebalancing(proposed, _reason(shares, proposed, seconds, both.slowest_s(shares), both.slowest_s(proposed)))
 
 
-def _duration(seconds: float) -> str:
-    return f"{1e3 * seconds:.3g} ms" if seconds < 0.9995 else f"{seconds:.3g} s"
-
-
 def _reason(old: Sequence[int], new: Sequence[int], seconds: Sequence[float], now_s: float, then_s: float) -> str:
     """Return a log message that explains a rebalancing, citing the worker whose batch size changes most."""
     rank = max(range(len(old)), key=lambda r: abs(math.log(new[r] / old[r])))
@@ -120,7 +118,7 @@ def _reason(old: Sequence[int], new: Sequence[int], seconds: Sequence[float], no
     return (
         f"worker {rank} now gets {new[rank]} of {sum(new)} examples instead of {old[rank]}, because it takes "
         f"{pace[rank]:.3g} ms per example and the others take {theirs} ms (the slowest worker's step should drop from "
-        f"{_duration(now_s)} to {_duration(then_s)})"
+        f"{format_seconds(now_s)} to {format_seconds(then_s)})"
     )
 
 

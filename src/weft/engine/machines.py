@@ -8,10 +8,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from weft.codecs.selection import format_rate
 from weft.cost import GIGABIT, SOCKET_BYTES_PER_S, UNMEASURED, LinkSpeed, nccl_link
 from weft.machine.gpu_table import PCIE_3, find_gpu
 from weft.machine.resource_limits import MemoryLimits
+from weft.utils.formatting import format_rate
 
 LIBRARY_BYTES = 300_000_000  # the launcher, and the Python and torch that forked processes share
 PROCESS_BYTES = 150_000_000  # what each forked process adds, if its task imports a library such as transformers

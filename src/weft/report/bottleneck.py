@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from weft.report.run_state import MemberTotals
+from weft.utils.formatting import format_bytes, format_seconds
 from weft.utils.name_lists import counted
 
 MIN_OVERHEAD = 0.2  # an overhead below this fraction of the time is not reported
@@ -147,8 +148,8 @@ def _waiting(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
     worker = f"worker {slowest} on {setup.host_names[slowest]}" if setup.host_names else f"worker {slowest}"
     return Diagnosis(
         "waiting",
-        f"waiting for {worker}: it computes for {_ms(slow.own)} per step and the others for {_ms(usual)}, so "
-        f"{share:.0%} of the time is spent waiting.{_auto(setup)}{remedy}",
+        f"waiting for {worker}: it computes for {format_seconds(slow.own)} per step and the others for "
+        f"{format_seconds(usual)}, so {share:.0%} of the time is spent waiting.{_auto(setup)}{remedy}",
         straggler=worker,
     )
 
@@ -157,8 +158,9 @@ def _slow_loader(profiles: Sequence[_StepProfile], slowest: int, setup: RunSetup
     usual = statistics.median(w.loading for r, w in enumerate(profiles) if r != slowest)
     return Diagnosis(
         "loading",
-        f"loading: worker {slowest} takes {_ms(profiles[slowest].loading)} per step to load its examples, and the "
-        f"others take {_ms(usual)}. Check the storage that it reads from.{_balance_remedy(setup, slowest)}",
+        f"loading: worker {slowest} takes {format_seconds(profiles[slowest].loading)} per step to load its "
+        f"examples, and the others take {format_seconds(usual)}. Check the storage that it reads from."
+        f"{_balance_remedy(setup, slowest)}",
     )
 
 
@@ -175,7 +177,7 @@ def _loading(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
         remedy = "Give the DataLoader more num_workers, or decode the examples only once"
     return Diagnosis(
         "loading",
-        f"loading: fetching examples takes {share:.0%} of the time, {_ms(each)} per step. {remedy}.",
+        f"loading: fetching examples takes {share:.0%} of the time, {format_seconds(each)} per step. {remedy}.",
     )
 
 
@@ -187,7 +189,7 @@ def _latency(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) ->
     each = statistics.mean(w.latency for w in profiles)
     return Diagnosis(
         "latency",
-        f"latency: message latency takes {share:.0%} of the time, {_ms(each)} per step over "
+        f"latency: message latency takes {share:.0%} of the time, {format_seconds(each)} per step over "
         f"{setup.transport}.{_auto(setup)} To exchange less often, use "
         f"{setup.larger_batch}{_or(_fewer_exchanges(setup))}.",
     )
@@ -235,8 +237,8 @@ def _bandwidth(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) 
         accumulate = ", --compress"
     return Diagnosis(
         "bandwidth",
-        f"bandwidth: sending {_megabytes(num_bytes / len(profiles))} per step takes {share:.0%} of the time, at "
-        f"{_megabytes(num_bytes / seconds)}/s over {setup.transport}.{_auto(setup)} To send less per example, use "
+        f"bandwidth: sending {format_bytes(num_bytes / len(profiles))} per step takes {share:.0%} of the time, at "
+        f"{format_bytes(num_bytes / seconds)}/s over {setup.transport}.{_auto(setup)} To send less per example, use "
         f"{setup.larger_batch}{accumulate}{_or(_fewer_exchanges(setup))}.",
     )
 
@@ -247,7 +249,7 @@ def _exchanges(profiles: Sequence[_StepProfile], setup: RunSetup, share: float) 
     peers = "the servers" if setup.servers else "each other"
     return Diagnosis(
         "exchanges",
-        f"exchanges: workers spend {share:.0%} of the time sending {peers} {_megabytes(each)} per step through "
+        f"exchanges: workers spend {share:.0%} of the time sending {peers} {format_bytes(each)} per step through "
         "shared memory, which is the fastest transport. To exchange less often, use "
         f"{setup.larger_batch}{_or(_fewer_exchanges(setup))}.",
     )
@@ -302,11 +304,3 @@ def _fewer_exchanges(setup: RunSetup) -> str:
 
 def _or(remedy: str) -> str:
     return f", or {remedy}" if remedy else ""
-
-
-def _ms(seconds: float) -> str:
-    return f"{1e3 * seconds:.3g} ms" if seconds < 0.9995 else f"{seconds:.3g} s"
-
-
-def _megabytes(num_bytes: float) -> str:
-    return f"{num_bytes / 1e6:.3g} MB"

@@ -1,23 +1,16 @@
-"""Human-readable formatting, with three significant digits and decimal units (1 MB = 1,000,000 bytes)."""
+"""Human-readable formatting of the counts, metrics, events and plans that reports show."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any
 
-from weft.codecs.selection import scale_to_unit
 from weft.events import GROUP, number
 from weft.plan import Plan
+from weft.utils.formatting import format_bytes, format_seconds, scale_to_unit
 from weft.utils.name_lists import counted, format_ranges
 
 Formatter = Callable[[float], str]
-
-
-def format_bytes(num_bytes: float) -> str:
-    """Format a size: 25_400_000 -> "25.4 MB"."""
-    value, unit = scale_to_unit(num_bytes, ["B", "kB", "MB", "GB", "TB", "PB"])
-    return f"{value:g} {unit}"
 
 
 def format_bytes_range(sizes: Sequence[float]) -> str:
@@ -57,25 +50,6 @@ def format_flops(throughput: Mapping[str, float]) -> str:
     value, prefix = scale_to_unit(throughput["flops_per_s_per_worker"], ["", "k", "M", "G", "T", "P"])
     text = f"{value:g} {prefix}FLOP/s per worker"
     return f"{text} · MFU {100 * throughput['mfu']:.3g} %" if "mfu" in throughput else text
-
-
-def format_seconds(seconds: float) -> str:
-    """Format a duration: 0.104 -> "104 ms", 12.34 -> "12.3 s", 125 -> "2 min 05 s", 3900 -> "1 h 05 min"."""
-    if not math.isfinite(seconds):
-        return "?"
-    if seconds == 0:
-        return "0 s"
-    if seconds < 59.95:  # larger values would round to "60 s"
-        value, unit = scale_to_unit(seconds * 1e6, ["us", "ms", "s"])
-        return f"{value:g} {unit}"
-    minutes, rest_s = divmod(round(seconds), 60)
-    if minutes < 60:
-        return f"{minutes} min {rest_s:02d} s"
-    hours, minutes = divmod(round(seconds / 60), 60)
-    if hours < 24:
-        return f"{hours} h {minutes:02d} min"
-    days, hours = divmod(round(seconds / 3600), 24)
-    return f"{days} d {hours:02d} h"
 
 
 def format_metric(value: float) -> str:

@@ -8,16 +8,17 @@ from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
-from weft.codecs.selection import Probe, advice, break_even, format_rate, format_size, format_time
+from weft.codecs.selection import Probe, advice, break_even
 from weft.report.formatting import format_share
+from weft.utils.formatting import format_bytes, format_rate, format_seconds
 
 
 def render_probe(probe: Probe) -> RenderableType:
     title = Text.assemble((f"{probe.world} workers", "bold"), f" over {probe.transport}")
-    exchanged = Text.assemble(("One exchange of ", ""), (format_size(probe.nbytes), "bold"), f" ({probe.what})")
+    exchanged = Text.assemble(("One exchange of ", ""), (format_bytes(probe.nbytes), "bold"), f" ({probe.what})")
     parts: list[RenderableType] = [title, _links(probe), Text(), exchanged, _codecs(probe), Text()]
     if probe.step_s:
-        parts.append(Text(f"One step of the task takes {format_time(probe.step_s)} of compute.", "dim"))
+        parts.append(Text(f"One step of the task takes {format_seconds(probe.step_s)} of compute.", "dim"))
     return Group(*parts, Text(advice(probe), "bold"))
 
 
@@ -36,7 +37,7 @@ def _links(probe: Probe) -> Table:
         b = row.members[-1]
         label = f"worker {a} - worker {b}" if row is not probe.links[-1] else f"all {len(row.members)} at once"
         rate = format_rate(row.bytes_per_s)
-        table.add_row(label, format_time(row.latency_s), _megabytes(row.bytes_per_s), rate)
+        table.add_row(label, format_seconds(row.latency_s), _megabytes(row.bytes_per_s), rate)
     return table
 
 
@@ -46,7 +47,7 @@ def _codecs(probe: Probe) -> Table:
     for way in probe.ways:
         takes = way.seconds(probe.speed)
         style = "bold" if way.compress == probe.choice.compress else ""
-        row = [way.compress, "", "", format_share(1), format_time(takes), "", ""]
+        row = [way.compress, "", "", format_share(1), format_seconds(takes), "", ""]
         if way is not uncompressed:
             below = break_even(uncompressed, way, probe.speed.latency_s)
             row[1] = _speed(probe.compressible, way.encode_s)

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from weft.errors import CheckpointError, remedy_for
+from weft.utils.formatting import format_bytes
 
 
 def check_writable(root: Path, nbytes: int) -> None:
@@ -32,20 +33,12 @@ def writing(path: Path, nbytes: int = 0) -> Iterator[None]:
         free = free_bytes(path)  # measure it before a partial file uses it up
         yield
     except OSError as error:
-        size = f"{_human(nbytes)} to write, " if nbytes else ""
+        size = f"{format_bytes(nbytes)} to write, " if nbytes else ""
         remedy = remedy_for(error) or "Choose another run folder, or check the disk"
         raise CheckpointError(
-            f"Cannot write {path}: {error.strerror} ({size}{_human(free)} free). {remedy}."
+            f"Cannot write {path}: {error.strerror} ({size}{format_bytes(free)} free). {remedy}."
         ) from error
 
 
 def free_bytes(path: Path) -> int:
     return shutil.disk_usage(next(p for p in (path, *path.absolute().parents) if p.exists())).free
-
-
-def _human(nbytes: float) -> str:
-    for unit in ("B", "kB", "MB", "GB"):
-        if nbytes < 1000:
-            return f"{nbytes:.3g} {unit}"
-        nbytes /= 1000
-    return f"{nbytes:.3g} TB"

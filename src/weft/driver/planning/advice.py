@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import math
 
-from weft.codecs.selection import format_time
 from weft.config import Config
 from weft.driver.planning.alternatives import alternatives, step_seconds
 from weft.driver.resume_request import MULTI_WORKER_DEFAULTS
@@ -14,6 +13,7 @@ from weft.engine.machines import Machines
 from weft.engine.pattern import Pattern
 from weft.engine.step_options import STEP_OPTION_NAMES
 from weft.plan import Alternative, StepPlan
+from weft.utils.formatting import format_seconds
 
 MIN_SPEEDUP = 1.25  # the smallest speedup worth reporting, because predictions are accurate to about 25%
 MIN_SAVED_S = 0.5  # over the whole run
@@ -47,13 +47,13 @@ def advise(pattern: Pattern, facts: Facts, config: Config, transport: str, steps
     best = min((other for other in fewer if other.step_s <= close_s), key=lambda other: (other.workers, other.step_s))
     subject = "One worker is" if best.workers == 1 else f"{best.workers} workers are"
     text = (
-        f"{subject} predicted to be faster than {config.workers}: {format_time(best.step_s)} per step instead of "
-        f"{format_time(step_s)}, because {cause(facts.machines, config)}. "
+        f"{subject} predicted to be faster than {config.workers}: {format_seconds(best.step_s)} per step instead of "
+        f"{format_seconds(step_s)}, because {cause(facts.machines, config)}. "
         f"For a faster run, use {flags(best, pattern, config)}"
     )
     quickest = min(others, key=lambda other: other.step_s)
     if MIN_SPEEDUP * quickest.step_s <= best.step_s:
-        text += f", or {flags(quickest, pattern, config)} ({format_time(quickest.step_s)})"
+        text += f", or {flags(quickest, pattern, config)} ({format_seconds(quickest.step_s)})"
     return f"{text}."
 
 

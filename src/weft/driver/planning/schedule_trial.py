@@ -20,7 +20,6 @@ import msgspec
 
 from weft.clusters.base import LinkSpec, Session, all_reduce_bytes_fn
 from weft.clusters.temporary_workers import call_all
-from weft.codecs.selection import format_time
 from weft.config import PipelineChoice
 from weft.driver.planning.auto_choices import Resolved
 from weft.engine.facts import Facts
@@ -34,6 +33,7 @@ from weft.job.measurements import (
     trial_group_name,
 )
 from weft.report.exporters import Observer
+from weft.utils.formatting import format_seconds
 from weft.utils.manual_pages import with_page
 
 MAX_TURNS = 16  # the maximum number of turns
@@ -203,8 +203,8 @@ def with_choice(resolved: Resolved, contenders: Sequence[PipelineChoice], second
     """Return a copy of ``resolved`` that uses the fastest candidate. ``seconds`` holds the step times by index."""
     request = sorted(seconds, key=seconds.__getitem__)
     descriptions = [
-        format_time(seconds[request[0]]),
-        *(f"{resolved.pattern.placement.describe(contenders[k])} {format_time(seconds[k])}" for k in request[1:]),
+        format_seconds(seconds[request[0]]),
+        *(f"{resolved.pattern.placement.describe(contenders[k])} {format_seconds(seconds[k])}" for k in request[1:]),
     ]
     first = contenders[request[0]]
     why = f"step time in a trial before the run: {'; '.join(descriptions)}; {first.why}"

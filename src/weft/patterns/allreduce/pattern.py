@@ -14,7 +14,6 @@ from typing import ClassVar, Literal
 import msgspec
 
 from weft.aggregate.combine import Combine
-from weft.codecs.selection import format_rate
 from weft.codecs.spec import AUTO, NONE, parse, usages
 from weft.config import Config
 from weft.cost import (
@@ -57,6 +56,7 @@ from weft.patterns.allreduce.facts import AllReduceFacts
 from weft.plan import LinkPlan
 from weft.utils.arithmetic import ceil_div
 from weft.utils.fields import option_field
+from weft.utils.formatting import format_rate
 from weft.utils.manual_pages import with_page
 
 CACHE_LINE_BYTES = 64  # bytes per cache line; parameters in shared memory are aligned to it

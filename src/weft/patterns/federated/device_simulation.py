@@ -21,6 +21,7 @@ from weft.data.seeding import keyed
 from weft.data.tables.number_table import read_numbers
 from weft.errors import ConfigError, DataError, Incompatible
 from weft.utils.fields import option_field
+from weft.utils.formatting import format_seconds
 from weft.utils.name_lists import counted
 
 DAY_S = 86400.0
@@ -300,7 +301,7 @@ class Fleet:
         why = ", ".join(f"{many} {reasons[how]}" for how, many in dropped.items())
         return ConfigError(
             f"Only {num_reported} of the {self.needed} required clients returned an update within "
-            f"{format_simulated_time(waited_s)} of simulated time "
+            f"{format_seconds(waited_s)} of simulated time "
             f"({why or 'no other client was available'}). Increase devices.deadline_s or "
             "devices.available, or lower the `buffer` option."
         )
@@ -323,14 +324,6 @@ class Fleet:
                     "at once. Lower the `sample` option, or increase devices.available."
                 )
         return at
-
-
-def format_simulated_time(seconds: float) -> str:
-    """Format a duration in days, hours, minutes or seconds."""
-    for unit, length in (("days", DAY_S), ("hours", HOUR_S), ("minutes", 60.0)):
-        if seconds >= 2 * length:
-            return f"{seconds / length:.3g} {unit}"
-    return f"{seconds:.3g} s"
 
 
 def read_trace(path: str, clients: int) -> dict[int, list[tuple[float, float]]]:

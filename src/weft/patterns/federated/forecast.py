@@ -8,10 +8,11 @@ from typing import TYPE_CHECKING
 
 from weft.engine.facts import Facts
 from weft.errors import ConfigError
-from weft.patterns.federated.device_simulation import Round, RoundStats, format_simulated_time
+from weft.patterns.federated.device_simulation import Round, RoundStats
 from weft.patterns.federated.facts import num_clients
 from weft.patterns.federated.rounds import client_traffic, iter_rounds
 from weft.patterns.federated.settings import FederatedOptions
+from weft.utils.formatting import format_seconds
 
 if TYPE_CHECKING:
     from weft.config import Config
@@ -29,8 +30,8 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
     asked = stats.reported + dropped.total()
     most = stats.times.max() * part * client_traffic(options, facts)[1] / 1e6
     text = (
-        f"{options.devices.kind}: {number:,} rounds take {format_simulated_time(stats.seconds * part)}, with a median "
-        f"round of {format_simulated_time(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "
+        f"{options.devices.kind}: {number:,} rounds take {format_seconds(stats.seconds * part)}, with a median "
+        f"round of {format_seconds(seconds)}; {dropped['gone'] / asked:.0%} of selected clients disconnect and "
         f"{dropped['late'] / asked:.0%} are too late; {(stats.times > 0).sum()} of "
         f"{clients} clients participate, and each uploads at most {most:.3g} MB in total"
     )
@@ -43,7 +44,7 @@ def forecast(options: FederatedOptions, facts: Facts, config: Config) -> str:
         return text
     async_s = other.seconds * number / other.rounds
     return (
-        f"{text}; asynchronous rounds (buffer={drawn}) would take {format_simulated_time(async_s)}, with a mean "
+        f"{text}; asynchronous rounds (buffer={drawn}) would take {format_seconds(async_s)}, with a mean "
         f"staleness of {other.staleness:.2g} server steps"
     )
 

@@ -8,8 +8,9 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from weft.engine.report_sections import Chart, Line, ReportTable, Section
-from weft.patterns.federated.device_simulation import HOUR_S, format_simulated_time
+from weft.patterns.federated.device_simulation import HOUR_S
 from weft.patterns.federated.settings import FederatedOptions
+from weft.utils.formatting import format_seconds
 
 if TYPE_CHECKING:
     from weft.events import Event
@@ -49,7 +50,7 @@ def about_rounds(options: FederatedOptions, values: Mapping[str, Any] | None) ->
     rows += [(f"MB {name} by clients", f"{values[name] / 1e6:,.4g}") for name in ("received", "sent")]
     text = f"The run had {number:,} rounds with {values['reported'] / number:.3g} clients on average. "
     if options.devices:
-        text += f"They would have taken {format_simulated_time(values['hours'] * HOUR_S)} on {options.devices.kind}. "
+        text += f"They would have taken {format_seconds(values['hours'] * HOUR_S)} on {options.devices.kind}. "
     if options.buffer:
         text += f"The mean staleness of client updates was {values['staleness']:.2g} server steps. "
     percent = [100 * k / (len(times) - 1) for k in range(len(times))]

@@ -14,7 +14,8 @@ from weft.report.charts import NUM_COLORS, Flag, line_chart
 from weft.report.formatting import Formatter, format_bytes, format_metric, format_seconds, format_share
 from weft.report.html_elements import concat, html_table, markup
 from weft.report.measurement import Evaluation, Goal, MeasuredRun
-from weft.tools.comparison.results import Comparison, Prediction, Row, Spread, by_time, format_link, relative_errors
+from weft.tools.comparison.results import Comparison, Prediction, Row, Spread, by_time, relative_errors
+from weft.utils.formatting import format_rate
 from weft.utils.name_lists import counted
 
 MAX_TIME_RATIO = (
@@ -110,7 +111,7 @@ def map_of_winners(predictions: Sequence[Prediction], entries: Sequence[str], la
     colors = {
         entry: n % NUM_COLORS for n, entry in enumerate(dict.fromkeys([*entries, *(p.entry for p in predictions)]))
     }
-    head = concat(markup('<th scope="col">{}</th>', format_link(mbit)) for mbit in links)
+    head = concat(markup('<th scope="col">{}</th>', format_rate(mbit * 1e6 / 8)) for mbit in links)
     body = concat(
         markup(
             '<tr><th scope="row">{}</th>{}</tr>',
@@ -152,7 +153,7 @@ def _all_predictions(cells: Mapping[tuple[int, float], Sequence[Prediction]], la
     rows = []
     for (workers, mbit), predictions in sorted(cells.items()):
         seconds = {p.entry: _with_measured(p) for p in predictions}
-        rows.append((workers, format_link(mbit), *(seconds.get(entry, "-") for entry in labels)))
+        rows.append((workers, format_rate(mbit * 1e6 / 8), *(seconds.get(entry, "-") for entry in labels)))
     return html_table(["workers", "link speed", *labels.values()], rows, "Predicted time to the goal")
 
 

@@ -287,10 +287,6 @@ def relative_errors(predictions: Iterable[Prediction]) -> list[float]:
     return [abs(each.seconds - each.measured) / each.measured for each in predictions if each.measured]
 
 
-def format_link(mbit: float) -> str:
-    return f"{mbit / 1000:g} Gbit/s" if mbit >= 1000 else f"{mbit:g} Mbit/s"
-
-
 FIGURES = ("examples_per_s", "bytes_per_worker", "peak_memory")
 
 

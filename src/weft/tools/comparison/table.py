@@ -28,8 +28,9 @@ from weft.tools.comparison.checks import MBIT
 from weft.tools.comparison.folder import PAGE
 from weft.tools.comparison.headline import headlines, labeled_advice
 from weft.tools.comparison.labels import label_of
-from weft.tools.comparison.results import Comparison, Row, Spread, by_time, format_link, relative_errors
+from weft.tools.comparison.results import Comparison, Row, Spread, by_time, relative_errors
 from weft.tools.comparison.trials import Watcher
+from weft.utils.formatting import format_rate
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import counted
 
@@ -137,7 +138,7 @@ def prediction_lines(found: Comparison) -> Iterator[str]:
             there = [each for each in predictions if (each.mbit, each.workers) == (mbit, workers)]
             if there:
                 first.setdefault(by_time(there)[0].entry, []).append(workers)
-        yield f"Predicted fastest at {format_link(mbit)}: " + "; ".join(
+        yield f"Predicted fastest at {format_rate(mbit * 1e6 / 8)}: " + "; ".join(
             f"{found.labels[entry]} with {', '.join(map(str, workers))} workers" for entry, workers in first.items()
         )
     yield from found.prediction_notes()

@@ -29,6 +29,7 @@ from weft.patterns.model_parallel.planning.schedule_choice import (
     pairs_of,
 )
 from weft.plan import Plan, StepPlan
+from weft.utils.formatting import format_seconds
 
 pytestmark = pytest.mark.usefixtures("split_finely")
 
@@ -181,7 +182,7 @@ def test_one_worker_is_advised_only_on_a_slow_link_and_with_enough_memory(
     step = predicted(pattern, workers, facts)
     joined_s = pattern.workload.num_local_batches(workers) * 1.6 + 0.1  # one worker computes all local batches
     advice = advised(pattern, workers, facts)
-    assert f"than {workers}: {joined_s:.3g} s per step instead of {step.whole_s:.3g} s" in advice
+    assert f"than {workers}: {format_seconds(joined_s)} per step instead of {format_seconds(step.whole_s)}" in advice
     assert "For a faster run, use --pattern allreduce --workers 1" in advice
     assert advised(pattern, workers, facts_of(**known)) == "", "the default link is fast"
 

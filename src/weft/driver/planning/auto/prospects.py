@@ -14,7 +14,6 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from weft.clusters.base import Session
-from weft.codecs.selection import format_rate
 from weft.config import AutoLayout, Config
 from weft.cost import LinkSpeed
 from weft.driver.planning.auto.balancing import BALANCED, with_automatic_balance
@@ -27,6 +26,7 @@ from weft.engine.machines import EQUAL_SPEEDS
 from weft.errors import ConfigError
 from weft.job.layouts import ONE_HOST, Layout, in_layout, layouts_for, ranks_in
 from weft.report.formatting import format_seconds
+from weft.utils.formatting import format_rate
 
 BOUND_SLACK = 1.2  # a layout between several workers takes at least this multiple of its lower bound
 LEAST_LINK_SHARE = 1e-4  # the search for a link's rate ends at this share of its benchmarked rate

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from weft.clusters.network_rates import bits_per_s, parse_rate
-from weft.codecs.selection import format_rate
 from weft.cost import nccl_link
 from weft.engine.machines import Machines, WorkerResources
 from weft.errors import ConfigError, UnknownName
 from weft.job.validation import MAX_PROCESSES
 from weft.machine.gpu_table import GPUS, PCIE_4, USABLE_MEMORY, Gpu
+from weft.utils.formatting import format_rate
 from weft.utils.name_lists import counted
 
 DEFAULT_NETWORK = "100gbit"

@@ -13,7 +13,6 @@ import torch
 from msgspec import convert
 from torch import nn
 
-from weft.codecs.selection import format_size
 from weft.comm.link import all_gather_object
 from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.evaluation.metrics import MetricSums, validate_sums
@@ -30,6 +29,7 @@ from weft.patterns.model_parallel.pipeline.surprises import Needs
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule.schedules import find
 from weft.patterns.model_parallel.planning.schedule_choice import AUTO, CHANNEL
+from weft.utils.formatting import format_bytes
 from weft.utils.manual_pages import with_page
 from weft.verification import Check
 
@@ -114,9 +114,9 @@ class PipelineAxis(Axis):
         nbytes = sum(self.model.get_parameter(name).nbytes for name in needs.parameters)
         if nbytes >= LARGE_LOAN_BYTES and rank == self.position.pipeline_rank:
             text = (
-                f"A batch needs {needs.module!r} on pipeline worker {rank}, which now borrows {format_size(nbytes)} of "
-                "parameters in every step. The result is not affected. To avoid that traffic, begin the training set "
-                "with an example that uses the module, and leave it out of the task's blocks(model)."
+                f"A batch needs {needs.module!r} on pipeline worker {rank}, which now borrows {format_bytes(nbytes)} "
+                "of parameters in every step. The result is not affected. To avoid that traffic, begin the training "
+                "set with an example that uses the module, and leave it out of the task's blocks(model)."
             )
             self.ctx.emit("warning", text=with_page(text, "pipeline"), once=True)
 

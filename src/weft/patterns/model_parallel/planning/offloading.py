@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.cost import ADD_BYTES_PER_S
 from weft.engine.facts import Facts, ParamFact
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.planning.facts import ShardingFacts
 from weft.patterns.model_parallel.planning.model_split import ModelSplit, trainable
+from weft.utils.formatting import format_bytes
 from weft.utils.manual_pages import with_page
 
 COPY_BYTES_PER_S = 12e9  # assumed between pinned memory and a GPU. PCIe 3.0 x16 has a limit of 15.75e9.
@@ -81,6 +81,6 @@ def notes(split: ModelSplit) -> Iterator[str]:
     if split.layout.offloads:
         yield (
             "The parameters, gradients and optimizer state stay in host memory, and the optimizer runs on the CPU. A "
-            f"worker copies {format_size(copied_bytes(split))} per step to and from its GPU, which takes "
-            f"{1000 * copying_s(split):,.0f} ms at an assumed {format_size(COPY_BYTES_PER_S)}/s."
+            f"worker copies {format_bytes(copied_bytes(split))} per step to and from its GPU, which takes "
+            f"{1000 * copying_s(split):,.0f} ms at an assumed {format_bytes(COPY_BYTES_PER_S)}/s."
         )

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from weft.codecs.selection import format_time
 from weft.config import Config
 from weft.cost import BytesFor, stage_transport
 from weft.engine.facts import ParamFact
@@ -23,6 +22,7 @@ from weft.patterns.model_parallel.planning.schedule_choice import (
     min_step_s,
 )
 from weft.plan import LinkPlan
+from weft.utils.formatting import format_seconds
 from weft.utils.name_lists import counted
 
 
@@ -132,12 +132,12 @@ def _describe_time_chunks(steps: Sequence[int]) -> str:
 
 def _describe_speedup_limit(limit_s: float, alone_s: float, chunks: int) -> str:
     text = (
-        f"Time steps are sequential, so with chunks={chunks} a step computes for at least {format_time(limit_s)} on "
+        f"Time steps are sequential, so with chunks={chunks} a step computes for at least {format_seconds(limit_s)} on "
         "any number of workers."
     )
     if alone_s > 0:
         text += (
             f" The speedup is at most {alone_s / limit_s:.2g}x over one worker, which computes for "
-            f"{format_time(alone_s)} on the same examples."
+            f"{format_seconds(alone_s)} on the same examples."
         )
     return text

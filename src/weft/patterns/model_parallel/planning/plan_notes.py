@@ -6,13 +6,13 @@ from collections import Counter
 from collections.abc import Iterator
 from dataclasses import replace
 
-from weft.codecs.selection import format_size
 from weft.engine.facts import LARGE_BYTES, BuildFacts
 from weft.patterns.model_parallel.layout import DATA, EXPERTS, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.planning import offloading
 from weft.patterns.model_parallel.planning.facts import ShardingFacts, TensorFacts
 from weft.patterns.model_parallel.planning.forecast import axes_of, network_bytes, payload_bytes
 from weft.patterns.model_parallel.planning.model_split import DEFAULT_PIPELINE_OPTIONS, ModelSplit
+from weft.utils.formatting import format_bytes
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import summarize_names
 
@@ -66,7 +66,7 @@ def _held_parameters(split: ModelSplit) -> Iterator[str]:
                 why = tensor.unsharded_reasons.get(p.name, "splitting it would save too little")
             nbytes[summarize_names([p.name]), why] += p.nbytes
     for (name, why), size in nbytes.most_common(NUM_LISTED):
-        yield f"Replicated: {name} ({format_size(size)}), because {why}."
+        yield f"Replicated: {name} ({format_bytes(size)}), because {why}."
 
 
 def _preflight(build: BuildFacts) -> Iterator[str]:
@@ -104,8 +104,8 @@ def _axis_order(split: ModelSplit) -> Iterator[str]:
     other_bytes = network_bytes(replace(split, layout=replace(layout, outermost=other)))
     if other_bytes < MAX_TRAFFIC_SHARE * nbytes:
         yield (
-            f"With -o outermost={other}, a worker would send about {format_size(other_bytes)} per step between hosts "
-            f"instead of {format_size(nbytes)}."
+            f"With -o outermost={other}, a worker would send about {format_bytes(other_bytes)} per step between hosts "
+            f"instead of {format_bytes(nbytes)}."
         )
 
 
@@ -117,8 +117,8 @@ def _expert_traffic(split: ModelSplit) -> Iterator[str]:
     gathering = replace(split, layout=replace(split.layout, experts=1))
     if sharding.block_bytes and (other_bytes := payload_bytes(gathering)) < nbytes:
         yield (
-            f"Without the option experts, a worker would send about {format_size(other_bytes)} per step instead of "
-            f"{format_size(nbytes)}, because the tokens of a micro-batch outweigh the experts."
+            f"Without the option experts, a worker would send about {format_bytes(other_bytes)} per step instead of "
+            f"{format_bytes(nbytes)}, because the tokens of a micro-batch outweigh the experts."
         )
 
 

@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.cost import BytesFor, all_gather_bytes, pipelined_transport, reduce_scatter_bytes, ring_all_reduce_bytes
 from weft.engine.facts import Facts, ParamFact
@@ -16,6 +15,7 @@ from weft.patterns.model_parallel.planning.axis_plan import AxisPlan, Traffic, b
 from weft.patterns.model_parallel.planning.facts import ShardingFacts
 from weft.patterns.model_parallel.planning.model_split import IN_FLIGHT_BYTES, dense, trainable
 from weft.plan import LinkPlan
+from weft.utils.formatting import format_bytes
 from weft.utils.name_lists import summarize_names
 
 BLOCKS = "blocks"  # the group on which FSDP's collectives overlap with computing
@@ -162,7 +162,7 @@ class ShardingPlan(AxisPlan):
         if outside := set(self.sharding.used_outside):
             nbytes = sum(p.nbytes for p in self.sharding.as_gathered(self.facts.model.params) if p.name in outside)
             yield (
-                f"{format_size(nbytes)} of the blocks' parameters stay gathered during each pass, because the loss "
+                f"{format_bytes(nbytes)} of the blocks' parameters stay gathered during each pass, because the loss "
                 f"needs them outside their block: {summarize_names(self.sharding.used_outside)}."
             )
         if tables := [p.name for p in self.facts.model.params if p.sparse]:

@@ -13,7 +13,6 @@ from typing import Any
 import torch
 from torch import nn
 
-from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.engine.facts import LARGE_BYTES, BuildFacts, Casting
 from weft.engine.inspection.rng_state import preserve_host_rng
@@ -40,6 +39,7 @@ from weft.machine.resource_limits import free_bytes, memory_left
 from weft.patterns.model_parallel.base import SplitPattern
 from weft.patterns.model_parallel.preflight.parameter_checks import check_hooks
 from weft.task import Task
+from weft.utils.formatting import format_bytes
 from weft.utils.tracebacks import one_line
 
 MAX_WHOLE_BYTES = 64 << 20  # the preflight abridges a model with more bytes of parameters
@@ -74,7 +74,7 @@ class SplitModelBuilder(ModelBuilder):
             with suppress(TooLarge), limiting_parameters(MAX_EAGER_SHARE * left_bytes or math.inf):
                 return task.model()
             raise Incompatible(
-                f"{type(task).__name__}'s model does not fit in the {format_size(left_bytes)} of free memory. It must "
+                f"{type(task).__name__}'s model does not fit in the {format_bytes(left_bytes)} of free memory. It must "
                 f"be built in full ({self.why_not_deferred}). Change that in model(), or use a larger machine."
             )
         if not self.is_large or self.budget.eager_bytes:

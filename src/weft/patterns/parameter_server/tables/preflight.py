@@ -14,7 +14,6 @@ import torch
 from msgspec.structs import replace
 from torch import nn
 
-from weft.codecs.selection import format_size
 from weft.config import Config
 from weft.engine.facts import BuildFacts, Casting, Facts, FamilyFacts
 from weft.engine.model.deferred_init import RecordingBudget, describe_failure
@@ -36,6 +35,7 @@ from weft.patterns.parameter_server.tables.pulled_rows import whole_table_error
 from weft.patterns.parameter_server.tables.stand_in import SERVER_REMEDY, StandIn
 from weft.task import Task
 from weft.user_code.patching import Patches
+from weft.utils.formatting import format_bytes
 from weft.utils.tracebacks import one_line
 
 MAX_UNSLICED_BYTES = 16 << 20  # of all sparse tables together
@@ -159,7 +159,7 @@ class TableModelBuilder(ModelBuilder):
         if 0 < self.max_bytes < self.table_bytes:
             raise Incompatible(
                 f"The sparse tables would have to be built in full ({why}). They take at least "
-                f"{format_size(self.table_bytes)}, but a process has room for {format_size(self.max_bytes)}. {remedy}"
+                f"{format_bytes(self.table_bytes)}, but a process has room for {format_bytes(self.max_bytes)}. {remedy}"
             )
 
     def clean_up(self) -> None:

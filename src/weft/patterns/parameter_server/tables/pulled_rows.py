@@ -11,7 +11,6 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from weft.codecs.selection import format_size
 from weft.engine.context import Context
 from weft.engine.gradients.collected_gradients import is_first, sort_ids
 from weft.engine.inspection.fingerprints import checksum
@@ -22,6 +21,7 @@ from weft.patterns.parameter_server.facts import TableFacts
 from weft.patterns.parameter_server.pattern import LOST_CHANGE
 from weft.patterns.parameter_server.server_connection import ServerConnection, ViewChanged
 from weft.patterns.parameter_server.tensor_layout import IndexedRows
+from weft.utils.formatting import format_bytes
 from weft.utils.manual_pages import with_page
 
 BLOCK_BYTES = 16 << 20  # a whole table is pulled in blocks of this size
@@ -162,7 +162,7 @@ def check_ids(name: str, lowest: int, highest: int, rows: int) -> None:
 
 def whole_table_error(name: str, line: str, nbytes: int, max_bytes: float) -> TaskError:
     return TaskError(
-        f"{line or 'The task'} reads the whole sparse table {name!r}. It takes {format_size(nbytes)}, but a worker "
-        f"has room for {format_size(max_bytes)}. Read the table only by calling its layer, as in layer(ids). To rank "
+        f"{line or 'The task'} reads the whole sparse table {name!r}. It takes {format_bytes(nbytes)}, but a worker "
+        f"has room for {format_bytes(max_bytes)}. Read the table only by calling its layer, as in layer(ids). To rank "
         "all items, look them up in chunks, or rank a sample."
     )

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from weft.codecs.selection import format_size, format_time
 from weft.cost import LinkSpeed
 from weft.errors import ConfigError
 from weft.patterns.model_parallel.planning.schedule.channels import Channel, in_flight
@@ -21,6 +20,7 @@ from weft.patterns.model_parallel.planning.schedule.simulate import (
     peak_activations,
     simulate,
 )
+from weft.utils.formatting import format_bytes, format_seconds
 from weft.utils.name_lists import counted
 
 #: Step times within this fraction count as a tie, which the simpler schedule wins. Predictions are no more accurate
@@ -53,7 +53,7 @@ class PeakMemory:
         """Describe the rank with the highest load."""
         rank = max(range(len(self.needed)), key=lambda rank: self.needed[rank] / self.allowed[rank])
         where = f"on pipeline worker {rank}" if len(set(self.allowed)) > 1 else "per worker"
-        return f"{format_size(self.needed[rank])} of memory (limit {format_size(self.allowed[rank])} {where})"
+        return f"{format_bytes(self.needed[rank])} of memory (limit {format_bytes(self.allowed[rank])} {where})"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,7 +173,7 @@ def why(ranked: Sequence[RankedSchedule]) -> str:
     faster = [one for one in rest if not one.fits and one.step_s < choice.step_s]
     if faster:
         one = min(faster, key=lambda one: one.step_s)
-        parts.append(f"{one.words} would take {format_time(one.step_s)} but needs {one.memory}")
+        parts.append(f"{one.words} would take {format_seconds(one.step_s)} but needs {one.memory}")
     return "; ".join(parts)
 
 
@@ -220,7 +220,7 @@ class Partitioner:
 
 
 def _seconds_and_bubble(one: RankedSchedule) -> str:
-    return f"{format_time(one.step_s)}, bubble {100 * one.predicted.bubble:.2g} %"
+    return f"{format_seconds(one.step_s)}, bubble {100 * one.predicted.bubble:.2g} %"
 
 
 def _messages(one: RankedSchedule, choice: RankedSchedule) -> str:
