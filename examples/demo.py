@@ -20,12 +20,12 @@ from rich.console import Console
 import weft
 from weft.events import Event, read_events
 from weft.machine.linux import die_with_parent
-from weft.report.formatting import format_bytes, format_seconds
 from weft.testing import slow
 from weft.tools.comparison.folder import PAGE, read
 from weft.tools.comparison.headline import headlines
 from weft.tools.comparison.results import Comparison
 from weft.tools.comparison.table import time_to_goal
+from weft.utils.formatting import format_bytes, format_seconds
 
 ROOT = Path(__file__).resolve().parents[1]
 TASK = "examples/demo_task.py"

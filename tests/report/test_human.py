@@ -3,13 +3,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.few_examples import few_examples
 
-from weft.report.formatting import (
-    format_bytes,
-    format_count,
-    format_members,
-    format_metric,
-    format_share,
-)
+from weft.report.formatting import format_count, format_members, format_metric, format_share
+from weft.utils.formatting import format_bytes
 
 
 def test_counts() -> None:

@@ -221,7 +221,7 @@ def ckpt_prune(
     extended run had finished are deleted like other old checkpoints. The run must not be active.
     """
     from weft.finished_run.checkpoint_pruning import prune_run
-    from weft.report.formatting import format_bytes
+    from weft.utils.formatting import format_bytes
 
     sizes = prune_run(run_dir, keep, dry_run, partial(_warn, page="runs"))
     verb = "would delete" if dry_run else "deleted"

@@ -21,8 +21,8 @@ from weft.errors import MemberFailed, NotEquivalent, RunFolderError
 from weft.job.equivalence_plan import GRADIENTS, EquivalenceRequest, loop_of, microbatches_of
 from weft.job.equivalence_result import CheckedRun, Equivalence, failure_message
 from weft.report.exporters import Observer
-from weft.report.formatting import format_bytes
 from weft.storage.run_folder import EQUIVALENCE, RunFolder
+from weft.utils.formatting import format_bytes
 from weft.utils.status import report_status
 
 

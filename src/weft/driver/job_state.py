@@ -19,7 +19,6 @@ from weft.clusters.fork_server_client import here
 from weft.config import Config, is_reference
 from weft.driver.newest_checkpoint import skipped_warning
 from weft.errors import CheckpointError, DamagedCheckpoint, PeerLost, RunFolderError
-from weft.report.formatting import format_bytes
 from weft.resilience.checkpoint_copies import publish_copy
 from weft.resilience.checkpoint_files import PIECE_BYTES, THREADS, Staging
 from weft.resilience.checkpoint_folder import Manifest, Part, list_checkpoints, step_of
@@ -31,6 +30,7 @@ from weft.storage.run_files import entry_of
 from weft.storage.run_folder import CHECKPOINTS, CONFIG, ORIGIN, RESULT, STORED_ENTRIES, RunFolder
 from weft.storage.stores import RemoteStore
 from weft.utils.background import in_parallel
+from weft.utils.formatting import format_bytes
 from weft.utils.status import report_status
 
 AT_ONCE = 32  # hosts that are asked

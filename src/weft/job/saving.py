@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from weft.config import Config
 from weft.engine.facts import Facts, ModelFacts
 from weft.engine.pattern import Pattern
-from weft.report.formatting import format_bytes, format_seconds
 from weft.resilience.intervals import (
     CPU_HASH_SPEED,
     FIRST_SAVE_S,
@@ -18,6 +17,7 @@ from weft.resilience.intervals import (
     estimated_cost_s,
     single_interval_s,
 )
+from weft.utils.formatting import format_bytes, format_seconds
 
 MIN_SAVE_EVERY = 25
 SECOND_SHARE = 0.1  # the most that a second snapshot may take of the memory that training leaves free

@@ -15,9 +15,10 @@ from typing import NamedTuple
 from markupsafe import Markup
 
 from weft.engine.report_sections import Chart, Line
-from weft.report.formatting import Formatter, format_metric, format_seconds
+from weft.report.formatting import Formatter, format_metric
 from weft.report.history import Mark, downsample, means
 from weft.report.html_elements import concat, html_table, markup
+from weft.utils.formatting import format_seconds
 
 WIDTH = 1000  # in SVG units
 HEIGHT = 260

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from weft.plan import Decision, LayoutPlan
-from weft.report.formatting import format_bytes, format_seconds
+from weft.utils.formatting import format_bytes, format_seconds
 from weft.utils.name_lists import abbreviate_names, counted
 
 

@@ -9,8 +9,9 @@ from rich.table import Table
 from rich.text import Text
 
 from weft.plan import HardwarePlan, LayoutEstimate
-from weft.report.formatting import format_bytes, format_count, format_seconds
+from weft.report.formatting import format_count
 from weft.report.widgets import LabeledRows
+from weft.utils.formatting import format_bytes, format_seconds
 
 MINOR = 0.01  # smaller parts of a GPU's memory are not listed
 

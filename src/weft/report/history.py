@@ -13,17 +13,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from weft.events import GROUP, Event, logged_values_of, number, per_worker, steps_of
-from weft.report.formatting import (
-    format_bytes,
-    format_members,
-    format_metrics,
-    format_resize,
-    format_seconds,
-    format_switch,
-    format_view,
-)
+from weft.report.formatting import format_members, format_metrics, format_resize, format_switch, format_view
 from weft.report.run_state import MemberKey, MemberTotals, RunState, activity_seconds
 from weft.task_support.logged_values import PREFIX
+from weft.utils.formatting import format_bytes, format_seconds
 from weft.utils.name_lists import counted
 
 

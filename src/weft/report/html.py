@@ -15,15 +15,7 @@ from weft.config import Config
 from weft.errors import RunFolderError, reject_urls
 from weft.events import GROUP, Event, read_events
 from weft.plan import Plan
-from weft.report.formatting import (
-    describe_mean,
-    format_bytes,
-    format_count,
-    format_flops,
-    format_members,
-    format_metric,
-    format_seconds,
-)
+from weft.report.formatting import describe_mean, format_count, format_flops, format_members, format_metric
 from weft.report.history import History, Members
 from weft.report.html_elements import PageSection, html_table, note
 from weft.report.page.event_table import event_table
@@ -42,6 +34,7 @@ from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import EVENTS, PLAN, REPORT, RunFolder
+from weft.utils.formatting import format_bytes, format_seconds
 from weft.utils.safe_text import HIDDEN
 from weft.utils.shell_commands import weft_command
 from weft.verification import describe_not_restored, describe_verified

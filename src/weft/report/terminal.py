@@ -39,7 +39,6 @@ from weft.report.decision import decision_lines, describe_layout
 from weft.report.formatting import (
     count_members,
     describe_mean,
-    format_bytes,
     format_bytes_range,
     format_count,
     format_flops,
@@ -47,7 +46,6 @@ from weft.report.formatting import (
     format_metric,
     format_metrics,
     format_resize,
-    format_seconds,
     format_share,
     format_switch,
     format_throughput,
@@ -63,6 +61,7 @@ from weft.report.run_state import SHARES
 from weft.report.summary import MAX_WARNINGS, RESULT_KEYS, Summary, throughput_of, verified_key
 from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
+from weft.utils.formatting import format_bytes, format_seconds
 from weft.utils.manual_pages import first_sentences
 from weft.utils.name_lists import counted
 from weft.utils.safe_text import sanitize

@@ -10,7 +10,7 @@ import torch
 from weft.comm.link import Link
 from weft.errors import ConfigError
 from weft.machine.gpu_memory import GpuMemory
-from weft.report.formatting import format_bytes
+from weft.utils.formatting import format_bytes
 from weft.utils.manual_pages import with_page
 
 

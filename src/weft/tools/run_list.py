@@ -12,13 +12,14 @@ from pathlib import Path
 from weft.clusters.agents.kept_copy import copies_folder
 from weft.errors import RunFolderError
 from weft.events import BestPayload, Event
-from weft.report.formatting import format_bytes, format_metric
+from weft.report.formatting import format_metric
 from weft.report.history import History, StepSeries
 from weft.report.html import OUTCOMES, read_plan
 from weft.scripts.metrics import direction_of, main_metric
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CONFIG, EVENTS, ORIGIN, PLAN, RunFolder
 from weft.utils.disk_usage import size_of
+from weft.utils.formatting import format_bytes
 
 KINDS = ("plan", "resumed", "restarted", "eval", "log", "best", "finished", "stopped", "failed")
 

@@ -23,11 +23,11 @@ from tests.support.services.browser import CHROMIUM, browser
 import weft
 from weft.errors import RunFolderError
 from weft.report.charts import lay_out
-from weft.report.formatting import format_seconds
 from weft.tools.comparison.headline import labeled_advice
 from weft.tools.comparison.page import render, reproduce_command, write_page
 from weft.tools.comparison.pictures import MAX_TIME_RATIO, accuracy_note
 from weft.tools.comparison.results import Comparison, Prediction, Row
+from weft.utils.formatting import format_seconds
 
 EVIL = '"><img src=x onerror=alert(1)></script><b>&'
 

@@ -20,13 +20,13 @@ from torch import Tensor, nn
 import weft
 from weft.errors import ConfigError, RunFolderError, TaskError
 from weft.finished_run.difference import diff_runs
-from weft.report.formatting import format_bytes, format_seconds
 from weft.report.html import render
 from weft.storage.run_folder import RunFolder
 from weft.tasks.digits import DigitsMLP
 from weft.tools.comparison.folder import SAVED, read
 from weft.tools.comparison.results import Comparison
 from weft.tools.comparison.trials import Watcher
+from weft.utils.formatting import format_bytes, format_seconds
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.warm]
 

@@ -12,7 +12,7 @@ from weft.config import Config
 from weft.engine.facts import Facts, ModelFacts
 from weft.engine.machines import LIBRARY_BYTES, PROCESS_BYTES, Machines
 from weft.engine.pattern import Pattern, enumerate_processes
-from weft.report.formatting import format_bytes
+from weft.utils.formatting import format_bytes
 from weft.utils.manual_pages import with_page
 
 STEP = "optimizer step"

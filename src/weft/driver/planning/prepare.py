@@ -41,11 +41,11 @@ from weft.job.saving import Saving, choose_saving
 from weft.job.spec import Job
 from weft.plan import Plan
 from weft.report.exporters import Observer, Observers, SilentObserver
-from weft.report.formatting import format_bytes
 from weft.resilience.disk import check_writable, free_bytes
 from weft.resilience.inventory import current_checkpoints
 from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
+from weft.utils.formatting import format_bytes
 from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import ProbeResults
 

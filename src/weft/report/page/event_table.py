@@ -10,10 +10,11 @@ from markupsafe import Markup
 
 from weft.events import Event
 from weft.report.charts import GLYPHS
-from weft.report.formatting import format_members, format_seconds
+from weft.report.formatting import format_members
 from weft.report.history import History, Mark
 from weft.report.html_elements import html_table, markup, note
 from weft.report.intervals import MANY_WORKERS
+from weft.utils.formatting import format_seconds
 from weft.utils.tracebacks import without_own_frames
 
 MAX_EVENTS = 300

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from markupsafe import Markup
 
-from weft.report.formatting import Formatter, format_bytes, format_members, format_seconds
+from weft.report.formatting import Formatter, format_members
 from weft.report.history import History
 from weft.report.html_elements import html_table, markup, note
 from weft.report.worker_group import MAX_OUTLIERS, OUTLIER_FACTOR
+from weft.utils.formatting import format_bytes, format_seconds
 
 MEASURES: tuple[tuple[str, str, Formatter], ...] = (
     ("work_s", "Compute and data loading per step", format_seconds),

@@ -5,10 +5,11 @@ from __future__ import annotations
 from markupsafe import Markup
 
 from weft.plan import MemberPlan, Plan
-from weft.report.formatting import count_members, format_bytes, format_members, plan_examples, plan_length, plan_size
+from weft.report.formatting import count_members, format_members, plan_examples, plan_length, plan_size
 from weft.report.history import Member, Members
 from weft.report.html_elements import html_table, note
 from weft.report.intervals import MANY_WORKERS
+from weft.utils.formatting import format_bytes
 
 MAX_ROWS = 300
 MEMORY_NOTE = (

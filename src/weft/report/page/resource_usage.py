@@ -9,11 +9,12 @@ from typing import Any, NamedTuple
 from markupsafe import Markup
 
 from weft.engine.report_sections import Line
-from weft.report.formatting import Formatter, format_bytes, format_members
+from weft.report.formatting import Formatter, format_members
 from weft.report.history import Members
 from weft.report.html_elements import concat, html_table, note
 from weft.report.page.timeline import Timeline
 from weft.report.run_state import MemberKey
+from weft.utils.formatting import format_bytes
 
 #: For each chart: the key in a "usage" event, the title, and the value formatter.
 CHARTS: tuple[tuple[str, str, Formatter], ...] = (

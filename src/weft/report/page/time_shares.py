@@ -8,11 +8,12 @@ from itertools import islice
 from markupsafe import Markup
 
 from weft.report.charts import area_chart, share_bars, share_legend
-from weft.report.formatting import format_members, format_seconds, format_share
+from weft.report.formatting import format_members, format_share
 from weft.report.history import Member, Members
 from weft.report.html_elements import concat, html_table, markup, note
 from weft.report.page.timeline import Timeline
 from weft.report.run_state import SHARES
+from weft.utils.formatting import format_seconds
 
 MAX_CHARTS = 16
 OTHER = "other"  # startup, evaluation and checkpointing

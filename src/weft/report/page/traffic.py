@@ -7,10 +7,11 @@ from collections.abc import Mapping, Sequence
 from markupsafe import Markup
 
 from weft.plan import LinkPlan
-from weft.report.formatting import format_bytes, format_bytes_range, format_members
+from weft.report.formatting import format_bytes_range, format_members
 from weft.report.history import Member, Members
 from weft.report.html_elements import html_table, note
 from weft.report.page.timeline import Timeline
+from weft.utils.formatting import format_bytes
 
 
 def traffic(members: Members, links: Sequence[LinkPlan], timeline: Timeline, total_bytes: float) -> Markup:

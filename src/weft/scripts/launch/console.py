@@ -12,11 +12,12 @@ from weft.clusters.base import Printed, Streams
 from weft.events import Event
 from weft.job.result import RunResult
 from weft.plan import Plan
-from weft.report.formatting import format_bytes, format_metric, format_seconds, format_share, format_throughput
+from weft.report.formatting import format_metric, format_share, format_throughput
 from weft.report.summary import Summary
 from weft.scripts.metrics import main_metric
 from weft.scripts.script_log import Warnings, measures_communication
 from weft.scripts.spec import say
+from weft.utils.formatting import format_bytes, format_seconds
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import weft_command
 

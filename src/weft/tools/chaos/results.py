@@ -12,7 +12,8 @@ from rich.console import Group
 from rich.table import Table
 from rich.text import Text
 
-from weft.report.formatting import format_members, format_metric, format_seconds, format_share
+from weft.report.formatting import format_members, format_metric, format_share
+from weft.utils.formatting import format_seconds
 from weft.utils.manual_pages import with_page
 
 Guarantee = Literal["exact", "rounding", "metric"]

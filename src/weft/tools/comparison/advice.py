@@ -8,11 +8,12 @@ from typing import NamedTuple
 
 import msgspec
 
-from weft.report.formatting import format_bytes, format_count, format_metric, format_seconds, format_share
+from weft.report.formatting import format_count, format_metric, format_share
 from weft.report.measurement import Goal
 from weft.tools.comparison.goal import is_meaningless
 from weft.tools.comparison.noise import metric_noise
 from weft.tools.comparison.results import Advice, Row, Spread
+from weft.utils.formatting import format_bytes, format_seconds
 
 MIN_NOISE = 0.05  # as a fraction of the time to the goal
 #: The noise assumed for a single run: a fraction of its time, plus seconds.

@@ -16,7 +16,7 @@ from markupsafe import Markup
 
 from weft.errors import RunFolderError
 from weft.report.charts import share_bars, share_legend
-from weft.report.formatting import format_bytes, format_count, format_metric, format_share
+from weft.report.formatting import format_count, format_metric, format_share
 from weft.report.html_elements import PageSection, concat, html_table, markup, note
 from weft.report.redaction import Redaction
 from weft.report.templating import render_template
@@ -28,6 +28,7 @@ from weft.tools.comparison.headline import headlines, labeled_advice
 from weft.tools.comparison.pictures import map_of_winners, metric_over_bytes, metric_over_seconds
 from weft.tools.comparison.results import FIGURES, Comparison, Row
 from weft.tools.comparison.table import STOPPED, format_speedup, measured_note, time_to_goal
+from weft.utils.formatting import format_bytes
 from weft.utils.name_lists import counted
 from weft.utils.safe_text import hide_options
 from weft.utils.shell_commands import weft_command

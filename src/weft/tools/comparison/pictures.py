@@ -11,11 +11,11 @@ from markupsafe import Markup
 
 from weft.engine.report_sections import Chart, Line
 from weft.report.charts import NUM_COLORS, Flag, line_chart
-from weft.report.formatting import Formatter, format_bytes, format_metric, format_seconds, format_share
+from weft.report.formatting import Formatter, format_metric, format_share
 from weft.report.html_elements import concat, html_table, markup
 from weft.report.measurement import Evaluation, Goal, MeasuredRun
 from weft.tools.comparison.results import Comparison, Prediction, Row, Spread, by_time, relative_errors
-from weft.utils.formatting import format_rate
+from weft.utils.formatting import format_bytes, format_rate, format_seconds
 from weft.utils.name_lists import counted
 
 MAX_TIME_RATIO = (

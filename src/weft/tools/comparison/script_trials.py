@@ -15,7 +15,6 @@ from weft.clusters.interrupts import Interrupts
 from weft.errors import ConfigError, MemberFailed
 from weft.events import Event, number, read_events
 from weft.machine.resource_limits import usable_cores
-from weft.report.formatting import format_seconds
 from weft.report.measurement import MeasuredRun, training_seconds
 from weft.scripts import spec
 from weft.scripts.launch.launcher import check_script
@@ -30,6 +29,7 @@ from weft.tools.comparison.local import OnHosts, ThisMachine
 from weft.tools.comparison.shaped_network import PacedSockets, ShapedNetwork
 from weft.tools.comparison.time_limit import TimeLimit, was_stopped
 from weft.tools.comparison.trials import ComparisonRequest, Trials, Watcher
+from weft.utils.formatting import format_seconds
 
 BUDGETS = ("seconds", "steps", "examples")
 DEFAULT_PATTERNS = "allreduce,localsgd,gossip"

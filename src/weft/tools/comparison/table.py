@@ -14,14 +14,7 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from weft.report.formatting import (
-    format_bytes,
-    format_count,
-    format_metric,
-    format_metrics,
-    format_seconds,
-    format_share,
-)
+from weft.report.formatting import format_count, format_metric, format_metrics, format_share
 from weft.report.measurement import Goal, MeasuredRun
 from weft.report.status_display import StatusDisplay
 from weft.tools.comparison.checks import MBIT
@@ -30,7 +23,7 @@ from weft.tools.comparison.headline import headlines, labeled_advice
 from weft.tools.comparison.labels import label_of
 from weft.tools.comparison.results import Comparison, Row, Spread, by_time, relative_errors
 from weft.tools.comparison.trials import Watcher
-from weft.utils.formatting import format_rate
+from weft.utils.formatting import format_bytes, format_rate, format_seconds
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import counted
 

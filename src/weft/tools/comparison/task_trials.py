@@ -16,7 +16,6 @@ from weft.engine.pattern import describe_failure
 from weft.errors import ConfigError
 from weft.job.layouts import build_pattern
 from weft.plan import Plan
-from weft.report.formatting import format_seconds
 from weft.report.measurement import Goal, MeasuredRun, trial_of
 from weft.report.progress import ProgressObserver
 from weft.storage.run_folder import RunFolder
@@ -29,6 +28,7 @@ from weft.tools.comparison.local import ThisMachine
 from weft.tools.comparison.results import Prediction, Row
 from weft.tools.comparison.time_limit import TimeLimit, was_stopped
 from weft.tools.comparison.trials import ComparisonRequest, Trials, Watcher
+from weft.utils.formatting import format_seconds
 from weft.utils.shell_commands import assignments, weft_command
 
 #: Evaluations per run. The time to the goal is interpolated between them. There are fewer if they would cost more than

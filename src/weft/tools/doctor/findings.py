@@ -15,7 +15,7 @@ from rich.text import Text
 from weft.driver.supervision.hang_report import IN_NCCL
 from weft.errors import MemberFailed
 from weft.machine.library_errors import FIX_FABRIC, SYSTEM_NOT_READY
-from weft.report.formatting import format_bytes
+from weft.utils.formatting import format_bytes
 from weft.utils.name_lists import counted
 
 Status = Literal["ok", "warning", "failed", "skipped"]

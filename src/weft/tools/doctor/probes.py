@@ -21,8 +21,8 @@ from weft.comm.torch_distributed import has_nccl
 from weft.engine.model.precision import full_precision
 from weft.errors import CommError
 from weft.machine.resource_limits import memory_left, usable_cores
-from weft.report.formatting import format_bytes
 from weft.tools.doctor.findings import Driver
+from weft.utils.formatting import format_bytes
 from weft.utils.name_lists import counted
 from weft.version import __version__
 

@@ -7,10 +7,11 @@ import statistics
 from collections import Counter
 
 from weft.errors import normalize_cause
-from weft.report.formatting import format_bytes, format_metric, format_seconds
+from weft.report.formatting import format_metric
 from weft.tools.tuning.goals import BYTES, SECONDS
 from weft.tools.tuning.results import Study, Trial
 from weft.tools.tuning.space import shown_value
+from weft.utils.formatting import format_bytes, format_seconds
 
 
 def format_goal(metric: str, value: float) -> str:

@@ -25,8 +25,7 @@ from weft.driver.planning.choices import Choices, adapt_to_task, with_resolved
 from weft.engine.machines import EQUAL_SPEEDS
 from weft.errors import ConfigError
 from weft.job.layouts import ONE_HOST, Layout, in_layout, layouts_for, ranks_in
-from weft.report.formatting import format_seconds
-from weft.utils.formatting import format_rate
+from weft.utils.formatting import format_rate, format_seconds
 
 BOUND_SLACK = 1.2  # a layout between several workers takes at least this multiple of its lower bound
 LEAST_LINK_SHARE = 1e-4  # the search for a link's rate ends at this share of its benchmarked rate

@@ -9,8 +9,8 @@ from weft.driver.planning.memory import STEP, describe_logits
 from weft.engine.facts import LOGITS_GRADIENTS
 from weft.machine.library_errors import USE_FREE_GPUS
 from weft.machine.out_of_memory import Phase
-from weft.report.formatting import format_bytes
 from weft.resilience.failure_policy import Failure
+from weft.utils.formatting import format_bytes
 
 STATE_SHARE = 0.5  # of a sharded worker's memory. The rest is for gathered blocks and activations.
 GATHERED_COPIES = 5  # of a block: its parameters, gradients and buffer, and those of the neighbors in transit

@@ -20,8 +20,8 @@ from weft.job import validation
 from weft.job.fitted_settings import ISLAND, as_arguments, fitted_values, is_set_by_user
 from weft.patterns import registry
 from weft.patterns.registry import pattern_of
-from weft.report.formatting import format_bytes
 from weft.resilience.failure_policy import Failure
+from weft.utils.formatting import format_bytes
 from weft.verification import Check, short_reason
 
 
