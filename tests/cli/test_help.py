@@ -109,7 +109,7 @@ def test_scripts_keep_their_own_help_and_aliases(root, output_of):
         ("compare digits --every 5", "-p localsgd:every=5."),
         ("run digits --batch-size 8", "Did you mean --batch?"),
         ("run digits --save_every 8", "Did you mean --save-every?"),
-        ("run digits --timeuot 8", "Did you mean --deadline?"),
+        ("run digits --timeout 8", "Did you mean --deadline?"),
         ("resume run --batch-size 8", "`weft run` takes --batch, but"),
         ("tune train.py --lr 0.1", "--space lr=A,B. A script's options go after `--`."),
         pytest.param("launch --lr 0.1 train.py", "--lr. A script's options go after its name.", marks=pytest.mark.full),

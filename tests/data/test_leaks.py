@@ -60,6 +60,6 @@ class Copied(Regression):
 
 def test_preflight_reports_leaked_examples() -> None:
     config = Config(task=TaskRef("none"), pattern="allreduce", batch=24, steps=2)
-    (note,) = preflight(PreflightRequest(Copied(), AllReduce(), config)).about_data
+    (note,) = preflight(PreflightRequest(Copied(), AllReduce(), config)).findings.about_data
     assert "10 of 20" in note
-    assert not preflight(PreflightRequest(Regression(), AllReduce(), config)).about_data
+    assert not preflight(PreflightRequest(Regression(), AllReduce(), config)).findings.about_data

@@ -32,6 +32,8 @@ OUR_NAMES = {
     **dict.fromkeys(("num_workers", "world_size", "nproc_per_node"), "workers"),
     "strategy": "pattern",
     "output_dir": "run_dir",
+    "out": "output",
+    "timeout": "deadline_s",
     **dict.fromkeys(("logger", "report_to"), "track"),
     "callbacks": "observer",
     **dict.fromkeys(("verbose", "progress"), "quiet"),

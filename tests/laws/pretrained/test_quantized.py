@@ -181,5 +181,5 @@ class SavesMore(Quantized):
 @pytest.mark.parametrize(("task", "warns"), [(SavesMore(), True), (Quantized(), False), (Quantized(8), False)])
 def test_the_preflight_finds_a_model_that_cannot_load_its_checkpoint(task, warns):
     config = make_config(task, weft.AllReduce(), "local", {}, {}, 8, 2, partition="shuffle")
-    text = " ".join(preflight(PreflightRequest(task, weft.AllReduce(), config)).warnings)
+    text = " ".join(preflight(PreflightRequest(task, weft.AllReduce(), config)).findings.warnings)
     assert ("cannot load its own checkpoints" in text) == ('"scale"' in text) == warns

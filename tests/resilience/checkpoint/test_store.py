@@ -307,5 +307,5 @@ def test_an_error_at_any_step_before_the_rename_changes_nothing(
 def test_check_writable_before_a_run(tmp_path: Path) -> None:
     check_writable(tmp_path / "new" / "checkpoints", 1000)
     assert names(tmp_path / "new" / "checkpoints") == []
-    with pytest.raises(CheckpointError, match=r"No space left on device \(1e\+03 PB to write|TB to write"):
+    with pytest.raises(CheckpointError, match=r"No space left on device \(1000 PB to write"):
         check_writable(tmp_path, 10**18)

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from torch import Tensor, nn
 
 import weft
-from weft.config import Measurements, PipelineChoice
+from weft.config import Measurements, PipelineChoice, PipelineKey
 from weft.driver.planning.fitting.situation import settings_of
 from weft.driver.request import make_config
 from weft.engine.preflight.request import PreflightRequest
@@ -92,9 +92,9 @@ class Contrastive(Tokens):
 
 
 def recorded(count: int) -> Measurements:
-    """Return the choice as Weft 0.7 stored it."""
-    key = f"pipeline=2, 5 parts, {count} micro-batches by size, schedule=auto, stages_per_worker=0, chunks=1"
-    choice = PipelineChoice(of=key, schedule="1f1b", stages_per_worker=1, items=[2, 3], why="")
+    options = {"schedule": "auto", "stages_per_worker": 0, "chunks": 1, "has_whole_backward": False}
+    key = PipelineKey(layout="pipeline=2", num_items=5, microbatches=count, is_by_size=True, **options)
+    choice = PipelineChoice(key=key, schedule="1f1b", stages_per_worker=1, items=[2, 3], why="")
     return Measurements(world=2, transport="tcp", pipeline=choice)
 
 
