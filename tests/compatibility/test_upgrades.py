@@ -59,6 +59,45 @@ def test_other_augmentations_are_reported_once(tmp_path, task, count):
     assert ["augmentations" in text for text in notices_in(tmp_path / "run")] == [True] * count
 
 
+class Masking(Regression):
+    def collate(self, examples):
+        x, y = torch.utils.data.default_collate(examples)
+        return x * (torch.rand_like(x) > 0.2), y
+
+
+class NoisyValidation(Regression):
+    def data(self):
+        train, validation = super().data()
+        return train, Noisy(validation, range(len(validation)))
+
+
+@pytest.mark.parametrize("task", [Masking(), NoisyValidation()], ids=["collate", "dataset"])
+def test_a_random_validation_starts_its_scores_again(tmp_path, task):
+    interrupt(task, tmp_path, eval_every=2, keep_best="loss:max")  # so that the best step is an early one
+    store_as_format_1(tmp_path, "keys_examples")
+    assert weft.resume(tmp_path, task=task).best_step > 6
+    assert "validation batches now get other random numbers" in notices_in(tmp_path)[-1]
+
+
+class ByEpoch(torch.utils.data.Subset):
+    def set_epoch(self, epoch):
+        self.epoch = epoch
+
+
+class WithEpochs(Regression):
+    def data(self):
+        train, validation = super().data()
+        return ByEpoch(train, range(len(train))), validation
+
+
+@pytest.mark.parametrize("lacking", [(), ("task_hooks",)], ids=["called before", "new"])
+def test_the_first_call_of_set_epoch_is_reported(tmp_path, lacking):
+    interrupt(WithEpochs(), tmp_path)
+    store_as_format_1(tmp_path, *lacking)
+    weft.resume(tmp_path, task=WithEpochs())
+    assert ["set_epoch" in text for text in notices_in(tmp_path)] == [True] * len(lacking)
+
+
 class RootMeanSquare(Regression):
     """Its loss compares examples. An evaluation adds ``penalty``, which stands for the effect of larger batches."""
 
@@ -89,6 +128,7 @@ def test_scores_of_two_kinds_are_not_compared_and_the_earlier_best_stays(tmp_pat
     result = weft.resume(tmp_path, task=task)
     (notice,) = notices_in(tmp_path)
     assert "earlier scores are not comparable" in notice
+    assert "of step 6, stays" in notice
     assert (result.steps, result.best_step) == (16, 16)
     assert result.best_metrics["loss"] > 10
     checkpoints = list_checkpoints(tmp_path / "checkpoints")
@@ -174,6 +214,14 @@ def test_weights_that_were_cast_get_their_own_dtypes(tmp_path, monkeypatch, dtyp
     assert final_parameters(tmp_path)["2.weight"].dtype == dtypes[1]
     assert list(map(step_of, list_checkpoints(tmp_path / "checkpoints"))) == [6, 12]
     assert ["keep the dtypes" in text for text in notices_in(tmp_path)] == [True]
+
+
+@pytest.mark.filterwarnings("ignore:.*bfloat16:UserWarning")
+def test_weights_that_were_not_cast_get_no_notice(tmp_path):
+    interrupt(TwoDtypes(), tmp_path, weft.AllReduce(autocast="bf16"))
+    store_as_format_1(tmp_path, "casts_under_autocast")
+    weft.resume(tmp_path, task=TwoDtypes())
+    assert notices_in(tmp_path) == []
 
 
 @pytest.mark.full

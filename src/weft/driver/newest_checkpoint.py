@@ -39,6 +39,7 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     pattern: str
     pattern_options: dict[str, Any]
     model: dict[str, tuple[int, ...]]
+    dtypes: dict[str, str] = {}  # of the tensors in ``model``
     sampler: dict[str, Any] | None = None
     lr: float | None = None  # of the first parameter group
     trained_tensors: int = 0  # in all parameter groups

@@ -147,34 +147,39 @@ def add_upgrades(
     """Report what a run that last trained with an earlier release now does differently."""
     if not config.upgrades:
         return
-    found = notices(config, traits_of(folder, config, facts))
+    traits = traits_of(checkpoint, folder, config, facts)
+    found = notices(config, traits)
     changes.warnings += [with_page(text, "compatibility") for text in found.values()]
     if found or "witness" in config.upgrades:
         changes.hyperparameters.append(UPGRADE)
     if "dtypes" in found:
         changes.protected.append(checkpoint.step)
-    if "validation" in found:
-        changes.protected.append(best_step_of(Path(checkpoint.path)))
+    if "scores" in found:
+        changes.protected.append(traits.best_step)
         changes.hyperparameters.append(SCORING)
         if facts.task.schedule_metric:
             changes.hyperparameters.append(SCHEDULER)
 
 
-def traits_of(folder: RunFolder, config: Config, facts: Facts) -> Traits:
-    pattern = pattern_of(config)
+def traits_of(checkpoint: NewestCheckpoint, folder: RunFolder, config: Config, facts: Facts) -> Traits:
     loading = facts.loading
-    has_global_batches = not pattern.workload.forms_own_batches
-    has_own_order = has_global_batches and not (loading.is_stream or facts.data.sampling or facts.data.indexes)
-    is_large = has_computed_order(facts.data.train_examples or 0, parse_partitioner(config.partition))
+    data = facts.data
+    has_global_batches = not pattern_of(config).workload.forms_own_batches
+    has_own_order = has_global_batches and not (loading.is_stream or data.sampling or data.indexes)
+    is_large = has_computed_order(data.train_examples or 0, parse_partitioner(config.partition))
+    has_random_validation = any(not sample.exact for each in data.validation_sets.values() for sample in each.samples)
     overlaps_by_default = facts.machines.between_hosts or facts.machines.device == "cuda"
     earlier = earlier_hooks(folder.path / PLAN)
     return Traits(
         new_hooks=[hook for hook in facts.features if hook not in earlier],
+        calls_set_epoch=loading.calls_set_epoch,
         loads_randomly=has_global_batches and (loading.seeding != "when needed" or loading.is_batch_random),
+        validates_randomly=has_global_batches and (has_random_validation or loading.is_batch_random),
         computes_order=has_own_order and is_large,
-        keeps_dtypes=pattern.step_options.uses_autocast and bool(facts.model.casting.model),
+        changes_dtypes=any(checkpoint.dtypes.get(p.name, p.dtype) != p.dtype for p in facts.model.params),
         fixes_validation_batches=bool(facts.findings.needs_fixed_validation),
         may_overlap=overlaps_by_default or config.pattern_options.get("overlap") == "on",
+        best_step=best_step_of(Path(checkpoint.path)),
     )
 
 

@@ -128,6 +128,7 @@ class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
     seeding: Seeding = "when needed"
     is_stream: bool = False
     is_batch_random: bool = False  # building a batch from its examples samples random numbers
+    calls_set_epoch: bool = False  # on a map-style training set
     why_in_worker: str = ""  # why loader processes cannot be used, if they cannot. A remedy is a second sentence.
     saves_state: bool = False  # checkpoints hold each worker's ``DatasetState``
     counters: tuple[str, ...] = ()  # the paths in it that change when a batch is loaded again

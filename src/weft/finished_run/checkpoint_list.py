@@ -46,7 +46,7 @@ def describe_checkpoints(folder: RunFolder) -> Iterator[str]:
         figures = "".join(f"  {name} {format_metric(value)}" for name, value in metrics.items())
         mark = f"  (best {best.metric})" if best is not None and best.step == step else ""
         if step in finished:
-            mark += "  (finished model, kept until pruned)"
+            mark += "  (kept until pruned)"
         yield f"{path}  step {step}  {counted(manifest.world, 'worker')}  {size / 1e6:.2f} MB{figures}{mark}"
     if end:
         yield end

@@ -60,6 +60,7 @@ from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
 from weft.task_support.members import guarding_after_update
+from weft.utils.dtype_names import dtype_name
 from weft.utils.run_record import plain_value
 from weft.utils.start_timeline import mark_start, sending_start
 from weft.utils.status import status_to
@@ -215,6 +216,8 @@ def find_checkpoint(handle: ProcessHandle) -> None:
             "stand_in": newest.meta.get("stand_in", {}),
         }
         report["model"] = shapes_of(newest)
+        model = newest.parts[COMMON_PART].get("model", {})
+        report["dtypes"] = {name: dtype_name(value.dtype) for name, value in model.items() if hasattr(value, "dtype")}
         groups = newest.parts[COMMON_PART].get("optimizer", {}).get("param_groups")
         if groups:
             report["lr"] = plain_value(checkpoint.materialize(groups[0].get("lr")))

@@ -53,6 +53,8 @@ def read_config(data: bytes) -> Config:
 
 def _upgrade_config(stored: dict[str, Any]) -> None:
     upgrades = ["hooks"]
+    if "task_hooks" not in stored:  # the release that added this flag also began to call set_epoch
+        upgrades.append("epochs")
     for flag, upgrade in FLAGS.items():
         if not stored.pop(flag, False) and upgrade:
             upgrades.append(upgrade)
@@ -124,19 +126,25 @@ class Traits(NamedTuple):
 
     Attributes:
         new_hooks: The hooks that it calls, but did not call when it last trained.
+        calls_set_epoch: It calls that method of a map-style training set.
         loads_randomly: Its datasets or its ``collate`` use the global generators, and Weft seeds them by example.
+        validates_randomly: That includes its validation batches.
         computes_order: Its training set is too large for a stored order.
-        keeps_dtypes: Under autocast, its model has tensors of several dtypes.
+        changes_dtypes: A parameter has another dtype than in its checkpoint.
         fixes_validation_batches: Its loss compares examples.
         may_overlap: Its workers may send buckets of gradients during the backward pass.
+        best_step: The step of its best checkpoint, or 0.
     """
 
     new_hooks: Collection[str] = ()
+    calls_set_epoch: bool = False
     loads_randomly: bool = False
+    validates_randomly: bool = False
     computes_order: bool = False
-    keeps_dtypes: bool = False
+    changes_dtypes: bool = False
     fixes_validation_batches: bool = False
     may_overlap: bool = False
+    best_step: int = 0
 
 
 def earlier_hooks(plan_file: Path) -> list[str]:
@@ -149,7 +157,10 @@ def earlier_hooks(plan_file: Path) -> list[str]:
 
 
 def notices(config: Config, traits: Traits) -> dict[str, str]:
-    """Describe each of ``config.upgrades`` that makes the run train differently beyond rounding."""
+    """Describe each of ``config.upgrades`` that makes the run train differently beyond rounding, by name.
+
+    The entry "scores" is for any upgrade after which the validation scores are of another kind.
+    """
     codecs = _codecs(config)
     quantizes = bool(codecs & {"int8", "qsgd", "sign"}) and config.pattern not in ("gossip", "ps", "federated")
     changes = {
@@ -157,6 +168,7 @@ def notices(config: Config, traits: Traits) -> dict[str, str]:
             bool(traits.new_hooks),
             f"It now uses {', '.join(traits.new_hooks)}. If a method is not meant as Weft's hook, rename it.",
         ),
+        "epochs": (traits.calls_set_epoch, "It now calls its training set's set_epoch, which may change the examples."),
         "loading": (
             traits.loads_randomly,
             "Its augmentations now get other random numbers, which depend only on the epoch and the example.",
@@ -167,7 +179,7 @@ def notices(config: Config, traits: Traits) -> dict[str, str]:
             "partition also gives each worker other examples.",
         ),
         "dtypes": (
-            traits.keeps_dtypes,
+            traits.changes_dtypes,
             "Under autocast, its weights now keep the dtypes that model() gives them, which may round their saved "
             "values. The checkpoint from before this change stays.",
         ),
@@ -183,17 +195,22 @@ def notices(config: Config, traits: Traits) -> dict[str, str]:
             config.available_workers > 1 and config.restarts != 0,
             "--pattern auto may now switch its layout during training, which changes random numbers such as dropout's.",
         ),
-        "validation": (
-            traits.fixes_validation_batches,
-            "Its loss compares examples, and is now validated on whole batches, so earlier scores are not comparable. "
-            "--keep-best, --stop-early and a plateau schedule start again, and an earlier best checkpoint stays.",
-        ),
     }
-    return {
-        name: f"This run last trained with an earlier version of Weft. {text}"
-        for name, (applies, text) in changes.items()
-        if applies and name in config.upgrades
-    }
+    found = {name: text for name, (applies, text) in changes.items() if applies and name in config.upgrades}
+
+    if traits.fixes_validation_batches and "validation" in config.upgrades:
+        found["scores"] = _scores_notice("Its loss compares examples, and is now validated on whole batches", traits)
+    elif traits.validates_randomly and "loading" in config.upgrades:
+        found["scores"] = _scores_notice("Its validation batches now get other random numbers", traits)
+    return {name: f"This run last trained with an earlier version of Weft. {text}" for name, text in found.items()}
+
+
+def _scores_notice(change: str, traits: Traits) -> str:
+    best = f", and the earlier best checkpoint, of step {traits.best_step}, stays" if traits.best_step else ""
+    return (
+        f"{change}, so earlier scores are not comparable. Any --keep-best, --stop-early or plateau schedule starts "
+        f"again{best}."
+    )
 
 
 def mixed_scores_warnings(folder: Path) -> list[str]:

@@ -112,6 +112,8 @@ FORMS: dict[str, tuple[str, str | bytes]] = {
     "xz": ("t.csv.xz", lzma.compress(table(";", german).encode("utf-16"))),
     "zstd": ("t.csv.zst", zstd(table())),
     "suffix in capitals": ("T.CSV.GZ", gzip.compress(table().encode())),
+    "gzip without its suffix": ("t.csv", gzip.compress(table().encode())),
+    "unpacked by a browser": ("t.csv.gz", table()),
     "zip": ("t.zip", packed("t.csv")),
     "spreadsheet": ("t.xlsx", spreadsheet([NAMES, *ROWS])),
     "web page": ("t.xls", page()),
@@ -600,13 +602,11 @@ def test_empty_binary_corrupt_or_missing_files_are_rejected(tmp_path: Path) -> N
     (tmp_path / "empty.txt").touch()
     (tmp_path / "picture.txt").write_bytes(b"\x89PNG\r\n" + bytes(range(256)) * 9)
     (tmp_path / "cut.txt.gz").write_bytes(gzip.compress(b"some text " * 999)[:-20])
-    (tmp_path / "packed.txt").write_bytes(gzip.compress(b"some text " * 999))
-    (tmp_path / "plain.txt.gz").write_text("some text " * 999)
+    (tmp_path / "sheet.txt").write_bytes(spreadsheet([NAMES, *ROWS]))
     for name, words in (
         ("empty.txt", "empty.txt is empty"),
         ("picture.txt", "picture.txt is not utf-8 text: it contains binary data"),
-        ("packed.txt", "packed.txt is not utf-8 text.*needs its usual suffix"),
-        ("plain.txt.gz", "plain.txt.gz cannot be decompressed as gzip.*correct its suffix"),
+        ("sheet.txt", "A spreadsheet needs its suffix"),
         ("cut.txt.gz", "cut.txt.gz cannot be decompressed as gzip.*download it again"),
         ("none.txt", "none.txt cannot be read: No such file"),
         ("", "cannot be read: Is a directory"),

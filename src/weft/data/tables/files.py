@@ -40,7 +40,14 @@ AUTO = "auto"
 RAW = "raw"  # pseudo-encoding that reads the bytes unchanged
 MARK = codecs.BOM_UTF8
 
-COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zst": "zstd", ".zip": "zip"}
+COMPRESSIONS = {
+    b"\x1f\x8b": "gzip",
+    b"BZh": "bz2",
+    b"\xfd7zXZ\0": "xz",
+    b"\x28\xb5\x2f\xfd": "zstd",
+    b"PK\x03\x04": "zip",
+}
+COMPRESSION_SUFFIXES = (".gz", ".bz2", ".xz", ".zst", ".zip")
 SPREADSHEETS = (".xlsx", ".xlsm", ".xlsb", ".xls", ".ods")
 WORKBOOK_STARTS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # web portals also give HTML and CSV a spreadsheet's suffix
 CONTROLS = bytes({*range(32), 127} - {*b"\t\n\r\f\x1b\x1a"})
@@ -118,7 +125,7 @@ def identify(
 
     Args:
         file: The open file.
-        path: The file's name, whose suffix determines the compression.
+        path: The file's name, whose suffix marks a spreadsheet.
         encoding: A codec name, ``"raw"`` for the unchanged bytes, or ``"auto"`` for ``default_encoding``.
         sheet: Name of the sheet to read from a spreadsheet.
         by_first_line: Whether only the first line determines the line endings.
@@ -138,7 +145,8 @@ def identify(
         return Content("spreadsheet", sheet=_sheet(file, path, sheet))
     if sheet:
         raise ConfigError(f"sheet={sheet!r} applies only to spreadsheets, but {path} is not one. Remove the option.")
-    if packed := COMPRESSIONS.get(suffix, ""):
+    packed = next((name for magic, name in COMPRESSIONS.items() if head.startswith(magic)), "")
+    if packed:
         head = next(_unpacked(file, path, packed), b"")
     if not head:
         raise DataError(f"{path} is empty after decompression. Check the program that wrote it.")
@@ -152,7 +160,7 @@ def identify(
     if num_controls > MAX_CONTROL_SHARE * len(text) or (found and SWAPPED_NEWLINE in text):
         raise DataError(
             f"{path} is not {codec} text: it contains binary data. Set encoding= if it is text in another encoding, "
-            f"such as utf-16-le. A compressed file or spreadsheet needs its usual suffix, such as .gz or .xlsx."
+            "such as utf-16-le. A spreadsheet needs its usual suffix, such as .xls."
         )
     if by_first_line:
         return Content(packed, found, returns=bool(re.match(rb"[^\r\n]*\r+[^\r\n]", text)))
@@ -258,8 +266,7 @@ def _unpacked(file: BinaryIO, path: str, packed: str) -> Iterator[bytes]:
         yield from _chunks(openers[packed](file))
     except DAMAGED as error:
         raise DataError(
-            f"{path} cannot be decompressed as {packed} ({error}). If it has another format, correct its suffix. "
-            "Otherwise, extract it manually, or download it again."
+            f"{path} cannot be decompressed as {packed} ({error}). Extract it manually, or download it again."
         ) from error
 
 
@@ -282,7 +289,7 @@ def _only_member(archive: zipfile.ZipFile, path: str) -> str:
     if len(names) > 1:
         raise DataError(
             f"{path} contains {len(names)} files ({shortened(', '.join(names))}), but an archive can be read only if "
-            "it contains exactly one. Extract the archive, and pass the files that you need."
+            "it contains exactly one. Extract the files that you need. A spreadsheet needs its suffix, such as .xlsx."
         )
     return names[0]
 
@@ -293,7 +300,7 @@ def uncompressed_name(path: str) -> str:
     For a ZIP archive, this is the name of the file inside it. Other paths are returned unchanged.
     """
     stem, suffix = os.path.splitext(path)
-    if suffix.lower() not in COMPRESSIONS:
+    if suffix.lower() not in COMPRESSION_SUFFIXES:
         return path
     if suffix.lower() == ".zip" and (is_url(path) or os.path.isfile(path)):
         with open_file(path) as file:

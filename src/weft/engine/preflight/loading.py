@@ -17,6 +17,7 @@ from weft.data.shards import Reader
 from weft.engine.facts import LoadingFacts, Seeding
 from weft.engine.feed.batches import BatchCollator
 from weft.engine.feed.loading.dataset_state import DatasetState
+from weft.engine.feed.loading.epochs import Epochs
 from weft.engine.feed.loading.open_stream import Cursor
 from weft.engine.feed.loading.stream_libraries import (
     indivisible_stage,
@@ -60,6 +61,8 @@ def probe_loading(task: Task, data: Data, pattern: Pattern, config: Config, limi
         facts = {"why_in_worker": f"a trial batch could not be compared: {one_line(error)}"}
     if read_fields(task):
         facts["why_in_worker"] = "loading reads the task's progress"
+    if data.first is None:
+        facts["calls_set_epoch"] = bool(Epochs(data.train, task, config.seed, lambda _: None, is_private=False).targets)
     read_fields(task).update(read_by_training)
     if pattern.workload.forms_own_batches:  # it has no loaders, and does its own seeding
         facts.pop("why_in_worker", None)
