@@ -14,6 +14,7 @@ from weft.engine.tolerances import compare_repeated_loss, describe_unclear_loss,
 from weft.events import Event, losses_of
 from weft.report.run_log import RunLog
 from weft.utils.manual_pages import with_page
+from weft.utils.run_record import UPGRADE
 from weft.verification import Check, Verifier
 
 KEPT_LOSSES = 100_000
@@ -57,8 +58,10 @@ class Replays:
         self.expected = {step: loss for step, loss in totals.logged.items() if is_exact or step <= totals.step + 2}
         self.first_step = totals.step
         self.verifier = Verifier(self._emit_finding)
+        is_upgraded = not is_restart and prepared.changes is not None and UPGRADE in prepared.changes.hyperparameters
         if (
             numeric_settings(config) != numeric_settings(self.config)
+            or is_upgraded
             or "auto" in (config.balance, self.config.balance)
             or not prepared.pattern.recovery.is_reproducible  # this includes differential privacy
             or prepared.pattern.workload.has_remote_data
