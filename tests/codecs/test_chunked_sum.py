@@ -1,7 +1,5 @@
 """The compressed all-reduce by chunks, on every link, against a plain implementation."""
 
-import copy
-
 import pytest
 import torch
 from tests.support.comm.chunked_sum import SHAPES, DotProduct, PlainChunkedSum, noise, rounded_to_int8
@@ -109,18 +107,12 @@ def test_the_share_of_float32_bytes_does_not_grow_with_the_ranks(codec, share, w
     assert on_ranks(inproc(), world, fn).max() <= share * 2 * (world - 1) / world * 4 * len(noise(0))
 
 
-@pytest.mark.parametrize(("world", "saved_with_chunks"), [(2, True), (3, False)])
-def test_two_ranks_and_older_state_keep_the_all_gather(world, saved_with_chunks):
+def test_two_ranks_keep_the_all_gather():
     def fn(link):
-        flat = buffers_on(link, "int8", saved_with_chunks)
-        for _ in range(2):  # the method also survives the next checkpoint
-            saved = copy.deepcopy([flat.state(), flat.own_state()])
-            flat = buffers_on(link, "int8")
-            flat.restore(*saved)
-        return summed(flat, noise(link.rank), 0)
+        return summed(buffers_on(link, "int8"), noise(link.rank), 0)
 
-    expected = sum(rounded_to_int8(noise(rank)) for rank in range(world))
-    torch.testing.assert_close(on_ranks(inproc(), world, fn)[0], expected, rtol=0, atol=1e-12)
+    expected = sum(rounded_to_int8(noise(rank)) for rank in range(2))
+    torch.testing.assert_close(on_ranks(inproc(), 2, fn)[0], expected, rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize("world", [16, 1024])

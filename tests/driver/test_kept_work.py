@@ -53,11 +53,8 @@ def test_an_extension_keeps_the_finished_model_until_it_is_pruned(tmp_path, monk
     assert distance(second.model().state_dict(), final_parameters(run)) == 0
     assert not list(tmp_path.glob("cache/**/step-*"))
 
-    assert ["finished" in line for line in weft_command("ckpt", "list", copy).stdout.splitlines()] == [
-        True,
-        False,
-        False,
-    ]
+    listed = weft_command("ckpt", "list", copy).stdout.splitlines()
+    assert ["kept until pruned" in line for line in listed] == [True, False, False]
     weft_command("ckpt", "prune", run, check=True)
     assert steps_in(run) == [20]
     with pytest.raises(CheckpointError, match="no longer has this result's last checkpoint"):
