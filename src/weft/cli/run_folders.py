@@ -202,7 +202,8 @@ def trace(
 def ckpt_list(run_dir: RunArgument) -> None:
     """List the checkpoints of a run, oldest first.
 
-    Shows their validation metrics and marks the best one, and those that only `weft ckpt prune` deletes.
+    Each line shows the validation metrics. The best checkpoint is marked, as are those that only
+    `weft ckpt prune` deletes.
     """
     folder = RunFolder.open(run_dir, EVENTS)
     from weft.finished_run.checkpoint_list import describe_checkpoints
