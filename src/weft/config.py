@@ -201,6 +201,9 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     # Whether the validation batches are the same for any number of workers. It is None until a preflight has found out
     # if the loss compares examples.
     fixes_validation_batches: bool | None = None
+    # Whether the run began under a release that only warned of a difference from one process. It then continues as if
+    # its task had declared each such difference.
+    accepts_differences: bool = False
     # What has changed in Weft since the run last trained. Its next resume reports and clears these (see migrations.py).
     upgrades: list[str] = []
 
@@ -291,6 +294,7 @@ _NOT_SETTINGS = {
     "format",
     "gradient_order",
     "fixes_validation_batches",
+    "accepts_differences",
     "upgrades",
 }
 #: Fields that a user sets by the same name, as an option of a command or an argument of ``weft.run``.

@@ -212,6 +212,9 @@ class Task(ABC):
     #: load-balancing loss do. Weft then gives no warning about it, and never chooses micro-batches or unequal local
     #: batches. Workers still divide each batch, so the result depends on their number (see docs/recipes.md).
     loss_compares_examples: bool = False
+    #: Set this to accept any result that depends on how Weft divides a batch among workers and micro-batches, as it
+    #: would under DistributedDataParallel. Otherwise, such a difference stops the run (see docs/verification.md).
+    depends_on_batch_division: bool = False
     #: The ``torch.device`` on which this process computes. Weft sets it before it calls ``data``, so it is the CPU in
     #: ``__init__`` and outside a run. If the task has its own attribute or option of this name, Weft leaves that alone.
     device: Any = _Device()

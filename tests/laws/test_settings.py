@@ -64,6 +64,7 @@ NOT_SETTINGS = {
     "gradient_order",
     "auto",
     "format",
+    "accepts_differences",
     "upgrades",
     "fixes_validation_batches",
 }

@@ -18,7 +18,7 @@ def store_as_format_1(run_dir, *lacking):
     config = json.loads(path.read_text()) | dict.fromkeys(FLAGS.split(), True)
     if config["auto"]:
         config["auto"]["may_switch"] = "may_switch" not in lacking
-    for name in {"format", "upgrades", *lacking} - {"may_switch"}:
+    for name in {"format", "upgrades", "accepts_differences", *lacking} - {"may_switch"}:
         del config[name]
     path.write_text(json.dumps(config))
 

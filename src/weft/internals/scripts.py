@@ -16,7 +16,6 @@ ATTACHED = Feature(
     "weft.attach()",
     {
         "torch._C:_functions.DivBackward0": "_saved_other",
-        "torch._C:_functions.NllLossBackward0": "_saved_ignore_index _saved_reduction _saved_target _saved_weight",
         "torch._C:_functions.SumBackward0": "_saved_self_sym_sizes",
         "torch.nn.modules.module:_WrappedHook": "hook",
     },

@@ -12,6 +12,7 @@ TRAINING = Feature(
         "torch._C": "DisableTorchFunction _current_autograd_node _has_storage",
         "torch._C._autograd": "_get_sequence_nr",
         "torch._C:_functions.AccumulateGrad": "_sequence_nr variable",
+        "torch._C:_functions.NllLossBackward0": "_saved_ignore_index _saved_reduction _saved_target _saved_weight",
         "torch._ops": "OpOverload",
         "torch._ops:OpOverload": "_schema overloadpacket",
         "torch.autograd:Variable._execution_engine": "queue_callback",

@@ -119,11 +119,13 @@ def check_task(task: Any) -> None:
         )
     if not isinstance(task, Task):
         raise _not_a_task(type(task))
-    if not isinstance(task.loss_compares_examples, bool):
-        raise TaskError(
-            f"{type(task).__name__}.loss_compares_examples is a {type(task.loss_compares_examples).__name__}, but "
-            "must be True or False. Write loss_compares_examples = True in the class."
-        )
+    for name in DECLARATIONS:
+        value = getattr(task, name)
+        if not isinstance(value, bool):
+            raise TaskError(
+                f"{type(task).__name__}.{name} is a {type(value).__name__}, but must be True or False. Write "
+                f"{name} = True in the class."
+            )
     check_arguments(task)
 
 
@@ -131,6 +133,8 @@ def _not_a_task(cls: type) -> TaskError:
     return TaskError(f"{cls.__name__} does not derive from weft.Task. Write class {cls.__name__}(weft.Task).")
 
 
+#: The attributes of a task that must be True or False.
+DECLARATIONS = ("loss_compares_examples", "depends_on_batch_division")
 #: The arguments that Weft passes to each task method.
 ARGUMENTS = {
     "model": (),

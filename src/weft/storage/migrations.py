@@ -74,6 +74,7 @@ def _upgrade_config(stored: dict[str, Any]) -> None:
             auto["idle"] = auto.get("idle") or list(range(1, len(auto["hosts"])))  # it always used the first host
 
     _upgrade_pipeline(stored)
+    stored["accepts_differences"] = True
     stored["upgrades"] = upgrades
 
 

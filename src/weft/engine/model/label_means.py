@@ -1,0 +1,80 @@
+"""Finds the cross-entropies that a loss averages over its labels, and computes what torch divides each of them by."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, NamedTuple
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+MEAN = 1  # torch's code for this reduction
+IGNORE_INDEX = -100
+#: The autograd nodes that combine or convert the scalar terms of a loss.
+ARITHMETIC = ("Add", "Sub", "Mul", "Div", "Neg", "ToCopy")
+#: The position of the target in each function that may compute such a mean. The last one is new in torch 2.13.
+TARGET_POSITIONS = {F.cross_entropy: 1, F.nll_loss: 1, getattr(F, "linear_cross_entropy", None): 2}
+
+
+class LabelMean(NamedTuple):
+    """The arguments of a cross-entropy with ``reduction="mean"`` that determine its denominator."""
+
+    target: Tensor  # class indices
+    class_weights: Tensor | None
+    ignore_index: int
+
+    def denominator(self) -> Tensor:
+        """Return the number of labels, or the sum of their class weights, as a float64 scalar on their device."""
+        is_labeled = self.target != self.ignore_index
+        if self.class_weights is None:
+            return is_labeled.sum(dtype=torch.float64)
+        classes = self.target.long() * is_labeled
+        return (self.class_weights.detach().take(classes) * is_labeled).sum(dtype=torch.float64)
+
+
+class LabelMeanCalls(TorchFunctionMode):
+    """A mode that collects such means in ``found``. It needs no gradients, but slows down every operation a little."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.found: list[LabelMean] = []
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        kwargs = kwargs or {}
+        if func in TARGET_POSITIONS and kwargs["reduction"] == "mean":
+            target = args[TARGET_POSITIONS[func]]
+            ignore_index = IGNORE_INDEX if kwargs["ignore_index"] is None else kwargs["ignore_index"]
+            if not target.is_floating_point():  # probabilities have no ignored labels
+                self.found.append(LabelMean(target, kwargs["weight"], ignore_index))
+        return func(*args, **kwargs)
+
+
+def label_means_in(loss: Tensor) -> list[LabelMean]:
+    """Return the means that are terms of ``loss``, according to its autograd graph. This never waits for a GPU."""
+    return [label_mean_of(node) for node in terms_of(loss) if is_label_mean(node)]
+
+
+def terms_of(loss: Tensor) -> Iterator[Any]:
+    """Yield the autograd nodes whose results ``loss`` combines through arithmetic."""
+    left = [loss.grad_fn]
+    seen = set()
+    while left:
+        node = left.pop()
+        if node is None or node in seen:
+            continue
+        seen.add(node)
+        if node.name().partition("Backward")[0] in ARITHMETIC:
+            left += [source for source, _ in node.next_functions]
+        else:
+            yield node
+
+
+def is_label_mean(node: Any) -> bool:
+    return bool(node.name().startswith("NllLoss") and node._saved_reduction == MEAN)
+
+
+def label_mean_of(node: Any) -> LabelMean:
+    ignore_index = (int(node._saved_ignore_index) + 2**63) % 2**64 - 2**63  # torch exposes it as an unsigned integer
+    return LabelMean(node._saved_target, node._saved_weight, ignore_index)
