@@ -147,6 +147,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     steps: int | None = None
     epochs: float | None = None
     batch: int = 0  # the global batch size; 0 uses the task's default
+    reduction: str = "auto"  # whether the loss is a "mean" or a "sum" over a batch; "auto" asks the preflight
     init_from: str = ""  # the run or checkpoint whose weights the model starts with
     init_matching: bool = False  # load only those of its tensors whose names and shapes match
     seed: int = 0

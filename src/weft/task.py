@@ -12,6 +12,7 @@ from weft.errors import TaskError
 from weft.task_support.batch_size import first_length, recorded_examples
 from weft.task_support.default_blocks import outermost
 from weft.task_support.logged_values import record
+from weft.task_support.loss_sums import loss_sums
 from weft.task_support.members import default
 from weft.task_support.progress import Progress, progress_of
 
@@ -486,8 +487,7 @@ class Task(ABC):
                 x, y = batch
                 return {"accuracy": ((model(x).argmax(1) == y).sum(), len(y))}
         """
-        n = self.num_examples(batch)
-        return {"loss": (self.loss(model, batch) * n, n)}
+        return {"loss": loss_sums(self, model, batch)}
 
     def summarise(self, totals: dict[str, Any]) -> dict[str, float | torch.Tensor]:
         """Compute the final metrics from the totals of ``evaluate``.

@@ -69,6 +69,7 @@ class Check(enum.StrEnum):
 #: The checks whose mismatch makes training meaningless, with the error that stops the run. Any other mismatch gives a
 #: warning, because a task may be random by design or read a live source.
 FATAL: Mapping[Check, type[WeftError]] = {
+    Check.DIVIDED_BATCH: Incompatible,
     Check.RESTORED_WEIGHTS: CheckpointError,
     Check.SHARED_BATCHES: DataError,
     Check.SPLIT_LOSS: Incompatible,
@@ -77,6 +78,10 @@ FATAL: Mapping[Check, type[WeftError]] = {
     Check.GROUPED_EXAMPLES: DataError,
     Check.GROUPED_LOSS: Incompatible,
 }
+
+
+#: The last sentence of an error about a result that depends on how a batch is divided.
+ACCEPT_DIVISION = "To accept the difference instead, set depends_on_batch_division = True on the task."
 
 
 def check_warning(text: str) -> str:

@@ -22,7 +22,8 @@ OPTION_SECTIONS = {
     "Search": "--study --show --parallel --halving --seeds",
     "Measurement": "--seconds --examples --rounds --max-slowdown --baseline --checks",
     "Training": (
-        "--init-from --init-matching --seed --device --dtype --partition --eval-every --eval-batch --stop-early"
+        "--init-from --init-matching --seed --device --dtype --reduction --partition --eval-every --eval-batch "
+        "--stop-early"
     ),
     "Checkpoints and recovery": (
         "--recover --save-every --keep --keep-best --checkpoint-copy --restarts --deadline --skip-bad-steps"

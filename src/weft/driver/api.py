@@ -71,6 +71,7 @@ def run(
     save_every: int | Literal["auto"] | None = None,
     eval_every: int = 0,
     eval_batch: int = 0,
+    reduction: str = "auto",
     keep: int = 3,
     checkpoint_copy: str | Path = "",
     keep_best: str = "",
@@ -131,6 +132,8 @@ def run(
         eval_every: Steps between validation passes. 0 validates only at the end, unless a metric is monitored.
         eval_batch: The validation batch size per worker. 0 means four times the size of a micro-batch, or ``batch`` for
             a loss that compares examples.
+        reduction: How to combine the losses of a batch's parts. "auto" finds out whether the loss is a "sum" over the
+            examples. "mean" averages even a sum, as DistributedDataParallel does.
         keep: The number of checkpoints to keep.
         checkpoint_copy: A folder or URL for a second copy of the checkpoints, from which the run can be resumed.
         keep_best: Also keep the checkpoint with the best value of this validation metric, such as "accuracy".
@@ -219,6 +222,7 @@ def resume(
     save_every: int | Literal["auto"] | None = None,
     eval_every: int | None = None,
     eval_batch: int | None = None,
+    reduction: str | None = None,
     keep: int | None = None,
     checkpoint_copy: str | Path | None = None,
     keep_best: str | None = None,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +18,7 @@ from weft.driver.finished_runs import check_longer
 from weft.driver.newest_checkpoint import NewestCheckpoint
 from weft.driver.run_content import compare, content_of
 from weft.engine.facts import Facts, ModelFacts
-from weft.errors import Incompatible
+from weft.errors import ConfigError, Incompatible
 from weft.job.pattern_references import earlier_pattern
 from weft.patterns.registry import pattern_of
 from weft.resilience.inventory import best_step_of
@@ -27,6 +28,7 @@ from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import Origin, RunContent, changed_since
 from weft.utils.run_record import OPTION, SCHEDULER, SCORING, UPGRADE, RunRecord
+from weft.utils.shell_commands import weft_command
 
 #: What ``-t`` may have changed in a run without a record. Other entries of a parameter group may be state.
 COMMON_HYPERPARAMETERS = (
@@ -147,6 +149,8 @@ def add_upgrades(
     """Report what a run that last trained with an earlier release now does differently."""
     if not config.upgrades:
         return
+    if "weights" in config.upgrades:
+        check_summed_loss(folder, config, facts)
     traits = traits_of(checkpoint, folder, config, facts)
     found = notices(config, traits)
     changes.warnings += [with_page(text, "compatibility") for text in found.values()]
@@ -161,6 +165,25 @@ def add_upgrades(
             changes.hyperparameters.append(SCHEDULER)
 
 
+def check_summed_loss(folder: RunFolder, config: Config, facts: Facts) -> None:
+    """Raise ConfigError if an earlier release has averaged a summed loss, unless the user has set --reduction."""
+    if facts.findings.weighting.kind != "sum" or config.reduction != "auto" or not divides_batches(config, facts):
+        return
+    resume = partial(weft_command, "resume", folder.location, "--reduction")
+    raise ConfigError(
+        "This run's loss is a sum over the examples. An earlier version of Weft has averaged it over the parts of each "
+        "batch, but this one adds them up as a single process does, which would make the gradients larger. "
+        f"Continue with the same gradients: {resume('mean')}\n"
+        f"Or adapt the learning rate and any clipping to the sum, and use: {resume('sum')}"
+    )
+
+
+def divides_batches(config: Config, facts: Facts) -> bool:
+    workload = pattern_of(config).workload
+    has_workers = workload.num_local_batches(config.workers) > 1 and not workload.forms_own_batches
+    return has_workers or workload.has_microbatches(facts)
+
+
 def traits_of(checkpoint: NewestCheckpoint, folder: RunFolder, config: Config, facts: Facts) -> Traits:
     loading = facts.loading
     data = facts.data
@@ -170,6 +193,7 @@ def traits_of(checkpoint: NewestCheckpoint, folder: RunFolder, config: Config, f
     has_random_validation = any(not sample.exact for each in data.validation_sets.values() for sample in each.samples)
     overlaps_by_default = facts.machines.between_hosts or facts.machines.device == "cuda"
     earlier = earlier_hooks(folder.path / PLAN)
+    weighting = facts.findings.weighting
     return Traits(
         new_hooks=[hook for hook in facts.features if hook not in earlier],
         calls_set_epoch=loading.calls_set_epoch,
@@ -178,6 +202,8 @@ def traits_of(checkpoint: NewestCheckpoint, folder: RunFolder, config: Config, f
         computes_order=has_own_order and is_large,
         changes_dtypes=any(checkpoint.dtypes.get(p.name, p.dtype) != p.dtype for p in facts.model.params),
         fixes_validation_batches=bool(facts.findings.needs_fixed_validation),
+        weights_labels=weighting.kind == "labels" and weighting.is_uneven and divides_batches(config, facts),
+        weights_validation=weighting.is_uneven and bool(data.test_examples),
         may_overlap=overlaps_by_default or config.pattern_options.get("overlap") == "on",
         best_step=best_step_of(Path(checkpoint.path)),
     )

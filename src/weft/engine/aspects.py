@@ -321,6 +321,11 @@ class Workload(Aspect[P_co]):
         """Return the number of local batches in a global batch. Workers that split one model share a local batch."""
         return workers
 
+    @property
+    def trains_one_model(self) -> bool:
+        """Whether each update uses the gradient of a whole global batch, as a single process would."""
+        return self.pattern.capabilities.is_synchronous
+
     def local_batch_of(self, rank: int, workers: int) -> int:
         return rank
 

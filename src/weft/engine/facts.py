@@ -18,7 +18,7 @@ from weft.cost import StepCost
 from weft.data.length_groups import Limits
 from weft.data.shards import Index
 from weft.engine.machines import Machines
-from weft.utils.run_origin import DivisionFacts, ProbeResults, Sample
+from weft.utils.run_origin import DivisionFacts, LossWeighting, ProbeResults, Sample
 from weft.utils.run_record import RunRecord
 
 
@@ -347,11 +347,12 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     unchecked: Mapping[str, str] = {}  # the checks that could not decide, with the reason
     is_divisible: bool = False  # the check of a divided batch has passed, as far as it could be made
     division: DivisionFacts | None = None  # None if the workers cannot repeat that check
-    about_loss: str = ""  # the warning, if any, that a batch's loss is not the mean of its parts' losses
+    weighting: LossWeighting = LossWeighting()
+    about_loss: str = ""  # the finding, if any, that a batch's loss is not the mean of its parts' losses
     warns_of_loss: bool = False  # this run reports ``about_loss`` as the mismatch of a divided batch
-    couples_examples: bool = False  # the reason is that an example's loss depends on the others in its batch
+    couples_examples: bool = False  # the loss depends on which examples are together, so Weft chooses no division
     needs_fixed_validation: bool | None = None  # for ``Config.fixes_validation_batches``; None if it was not probed
-    about_microbatches: str = ""  # the warning, if any, that the task's state depends on their number
+    about_microbatches: str = ""  # the finding, if any, that the task's state depends on their number
     about_validation: str = ""  # the warning, if any, that fitted settings change a monitored metric
     least_examples: int = 1  # the minimum training batch size; 2 if BatchNorm fails on a single example
     few_examples: int = 0  # a batch size that is enough to probe a split model; 0 if unknown

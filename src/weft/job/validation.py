@@ -69,6 +69,7 @@ def _check_choices(config: Config) -> None:
     """Check the settings that have a fixed set of values."""
     for what, value, choices in (
         ("dtype", config.dtype, DTYPES),
+        ("reduction", config.reduction, (AUTO, "mean", "sum")),
         ("device", config.device, DEVICES),
         ("link", config.link, LINKS),
         ("balance", config.balance, BALANCES),

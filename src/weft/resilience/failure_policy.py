@@ -26,7 +26,7 @@ class BrokenCheck(errors.WeftError):
 
 
 class ChangedLoss(errors.WeftError):
-    """Raised by a worker that finds that the micro-batches which Weft has just chosen change the loss."""
+    """Raised by a worker that finds that the micro-batches which Weft has chosen change the loss."""
 
 
 @dataclass(frozen=True)

@@ -34,6 +34,10 @@ SETTINGS: dict[str, RunSetting] = {
     "steps": RunSetting("Total number of training steps. Each step uses one global batch.", unset="set by the task"),
     "epochs": RunSetting("Total number of epochs. Use this or --steps.", unset="set by the task"),
     "batch": RunSetting("Global batch size, summed over all workers.", unset="set by the task", resumes=False),
+    "reduction": RunSetting(
+        "How to combine the losses of a batch's parts: sum, mean as under DistributedDataParallel, or auto to find out "
+        "which of them gives the result of one process."
+    ),
     "init_from": RunSetting(
         "Start from the weights of another run, or of one of its checkpoints.", metavar="RUN", resumes=False
     ),

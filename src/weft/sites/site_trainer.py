@@ -37,6 +37,7 @@ from weft.engine.preflight.trial import preflight
 from weft.engine.preflight.trial_evaluation import reject_per_example
 from weft.engine.state.model_state import first_names
 from weft.engine.step.exchange import trainable
+from weft.engine.step.loss_weigher import LossWeigher
 from weft.engine.task_setup import seed_model
 from weft.engine.training.replica import late_buffer_error, precision_for
 from weft.errors import UnknownName, WeftError
@@ -162,6 +163,7 @@ class SiteTrainer:
             accumulate=options.accumulate,
             precision=precision_for(options.autocast, device),
             seed=offer.seed,
+            weigher=LossWeigher.for_training(task, pattern, facts),
             least_examples=facts.findings.least_examples,
             check_writes=self._check_writes,
         )

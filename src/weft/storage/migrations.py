@@ -52,7 +52,7 @@ def read_config(data: bytes) -> Config:
 
 
 def _upgrade_config(stored: dict[str, Any]) -> None:
-    upgrades = ["hooks"]
+    upgrades = ["hooks", "weights"]
     if "task_hooks" not in stored:  # the release that added this flag also began to call set_epoch
         upgrades.append("epochs")
     for flag, upgrade in FLAGS.items():
@@ -133,6 +133,8 @@ class Traits(NamedTuple):
         computes_order: Its training set is too large for a stored order.
         changes_dtypes: A parameter has another dtype than in its checkpoint.
         fixes_validation_batches: Its loss compares examples.
+        weights_labels: It divides its training batches, and weights the parts by their labels.
+        weights_validation: Its validation loss is not a mean over examples, and Weft has found its weights.
         may_overlap: Its workers may send buckets of gradients during the backward pass.
         best_step: The step of its best checkpoint, or 0.
     """
@@ -144,6 +146,8 @@ class Traits(NamedTuple):
     computes_order: bool = False
     changes_dtypes: bool = False
     fixes_validation_batches: bool = False
+    weights_labels: bool = False
+    weights_validation: bool = False
     may_overlap: bool = False
     best_step: int = 0
 
@@ -168,6 +172,10 @@ def notices(config: Config, traits: Traits) -> dict[str, str]:
         "hooks": (
             bool(traits.new_hooks),
             f"It now uses {', '.join(traits.new_hooks)}. If a method is not meant as Weft's hook, rename it.",
+        ),
+        "weights": (
+            traits.weights_labels,
+            "The parts of each batch now count by their labels instead of their examples, as in a single process.",
         ),
         "epochs": (traits.calls_set_epoch, "It now calls its training set's set_epoch, which may change the examples."),
         "loading": (
@@ -201,6 +209,8 @@ def notices(config: Config, traits: Traits) -> dict[str, str]:
 
     if traits.fixes_validation_batches and "validation" in config.upgrades:
         found["scores"] = _scores_notice("Its loss compares examples, and is now validated on whole batches", traits)
+    elif traits.weights_validation and "weights" in config.upgrades:
+        found["scores"] = _scores_notice("Its validation loss now weights each batch as the loss itself does", traits)
     elif traits.validates_randomly and "loading" in config.upgrades:
         found["scores"] = _scores_notice("Its validation batches now get other random numbers", traits)
     return {name: f"This run last trained with an earlier version of Weft. {text}" for name, text in found.items()}

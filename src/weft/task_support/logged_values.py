@@ -58,6 +58,12 @@ class TaskLog:
         """Copy a tensor, which the task may change later, without waiting for its GPU."""
         return value.to("cpu", non_blocking=True, copy=True)
 
+    def reweigh(self, positions: range, factor: float) -> None:
+        """Multiply the weights of some ``entries``, once their pass has shown how much it counts."""
+        for k in positions:
+            name, value, weight = self.entries[k]
+            self.entries[k] = (name, value, weight * factor)
+
     def add(self, sums: Mapping[str, tuple[float, float]], scale: float = 1.0) -> None:
         """Add the sums of another log, with its weights multiplied by ``scale``."""
         for name, (total, weight) in sums.items():
@@ -67,7 +73,8 @@ class TaskLog:
     def sums(self, divisor: float = 1.0) -> LoggedSums:
         """Return the sums so far. The host must have waited for the recorded passes, as it does to read their loss."""
         for name, value, weight in self.entries:
-            self.add({name: (float(value), 1.0)}, weight)
+            if weight:  # the mean over no labels is NaN
+                self.add({name: (float(value), 1.0)}, weight)
         self.entries.clear()
         return {name: (total / divisor, weight / divisor) for name, (total, weight) in self._sums.items() if weight > 0}
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -73,16 +73,31 @@ class DivisionFacts(msgspec.Struct, frozen=True, kw_only=True):
     computes_gradients: bool = False  # the loss does so itself, and needs its activations
 
 
+class LossWeighting(msgspec.Struct, frozen=True, kw_only=True):
+    """How the losses of a batch's parts add up to that of the batch. See engine/step/loss_weigher.py."""
+
+    #: A mean over what ``Task.num_examples`` counts, a mean over the labels of a cross-entropy, or a sum over examples.
+    kind: Literal["examples", "labels", "sum"] = "examples"
+    index: int = 0  # of that cross-entropy, among those that one call of the loss averages
+    labels_per_example: float = 1.0  # in the trial step, counted with their class weights
+    has_class_weights: bool = False
+    is_uneven: bool = False  # a mean over examples is known to give another result
+
+
 class ProbeResults(msgspec.Struct, frozen=True, kw_only=True):
     """The results of the preflight's slow probes, which a resume of unchanged code reuses."""
 
     key: str = ""  # a digest of what they depend on besides the code, or "" if they must not be stored
     about_loss: str = ""
+    warns_of_loss: bool = False
     couples_examples: bool | None = None
+    needs_fixed_validation: bool = False
     is_divisible: bool = False  # see ``Facts``
     division: DivisionFacts | None = None
+    weighting: LossWeighting = LossWeighting()
     unchecked: dict[str, str] | None = None  # see ``Facts``; None if an earlier version stored the results
     warnings: list[str] = []
+    notes: list[str] = []
     least_examples: int = 1
 
 

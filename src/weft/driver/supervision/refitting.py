@@ -3,24 +3,28 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 from functools import partial
 
 from msgspec.structs import replace
 
 from weft.clusters.base import Session
 from weft.driver.newest_checkpoint import NewestCheckpoint
+from weft.driver.planning.choices import Choices
 from weft.driver.planning.fitting.fitter import Fitter, flags_of
 from weft.driver.planning.fitting.policy import Remedy, growth_per_step
-from weft.driver.planning.fitting.situation import Fit, Shortfall
+from weft.driver.planning.fitting.situation import Fit, Shortfall, with_values
 from weft.driver.planning.prepare import Prepared, inspect_and_choose, plan
 from weft.driver.planning.replanning import needing_all_hosts
 from weft.driver.restart_limit import RestartLimit
-from weft.errors import MemberFailed
+from weft.errors import MemberFailed, WeftError
 from weft.job.fitted_settings import fitted_values, without_fitted
+from weft.patterns.registry import pattern_of
 from weft.report.exporters import SilentObserver
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import ChangedLoss, Failure
 from weft.storage.run_folder import PLAN
+from weft.utils.manual_pages import with_page
 
 FITTING_STEPS = 2  # the second step is the first that holds the activations and the optimizer state together
 SUSPECTS: tuple[Remedy, ...] = ("offload", "shard", "recompute", "divide", "eval_batch")  # the most intrusive first
@@ -81,7 +85,32 @@ class Refitter:
         self.fitter.repeats = 0
         return self._fit(prepared, prepared.fit.shortfall, checkpoint)
 
+    def undo_division(
+        self, prepared: Prepared, failure: Failure, checkpoint: NewestCheckpoint | None
+    ) -> Prepared | None:
+        """Return the run without the micro-batches that Weft has chosen, or None if it then does not fit in memory."""
+        self.fitter.rejected["divide"] = failure.message
+        self.fitter.repeats = 0
+        config = replace(without_fitted(prepared.config), check_equivalence=0, tolerance=None)
+        if pattern_of(config).workload.chooses_microbatches(config.workers):
+            config = replace(with_values(config, {"microbatches": 1}), fitted=[])
+        try:
+            undone = self._plan(prepared, partial(self.fitter.plan, config, only_plan=False), checkpoint)
+        except WeftError as error:
+            if not (error.failure and error.failure.is_out_of_memory):
+                raise
+            return None
+        text = f"{failure.message} The run continues without the micro-batches that Weft had chosen."
+        self.log.emit("warning", text=with_page(text, "verification"))
+        return undone
+
     def _fit(self, prepared: Prepared, shortfall: Shortfall, checkpoint: NewestCheckpoint | None) -> Prepared | None:
+        return self._plan(prepared, partial(self.fitter.fit, shortfall), checkpoint)
+
+    def _plan(
+        self, prepared: Prepared, search: Callable[..., Choices | None], checkpoint: NewestCheckpoint | None
+    ) -> Prepared | None:
+        """Return the run with the settings that ``search``, a method of the fitter, finds."""
         needs_resize = bool(self.session.change)
         if needs_resize:
             return prepared
@@ -94,7 +123,7 @@ class Refitter:
         )
         try:
             with needing_all_hosts(self.session):
-                choices = self.fitter.fit(shortfall, choose, checkpoint)
+                choices = search(choose, checkpoint)
         except MemberFailed:
             if not self.session.change:
                 raise

@@ -35,7 +35,7 @@ from weft.report.exporters import Observer
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
 from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_manifest, step_of
-from weft.resilience.failure_policy import Failure
+from weft.resilience.failure_policy import ChangedLoss, Failure
 from weft.resilience.inventory import stored_best
 from weft.resilience.scoreboard import Scores
 from weft.storage.run_folder import RESULT, RunFolder
@@ -151,7 +151,7 @@ def log_preflight_checks(prepared: Prepared, log: RunLog) -> None:
     if facts.findings.is_divisible and Check.DIVIDED_BATCH not in facts.findings.unchecked:
         verifier.passed(Check.DIVIDED_BATCH)
     elif facts.findings.warns_of_loss:  # the log does not repeat that warning
-        verifier.mismatch(Check.DIVIDED_BATCH, facts.findings.about_loss)
+        verifier.mismatch(Check.DIVIDED_BATCH, facts.findings.about_loss, is_certain=False)
     if facts.findings.about_validation:
         verifier.mismatch(Check.VALIDATION_BATCHES, facts.findings.about_validation)
     for name, why in facts.findings.unchecked.items():
@@ -316,6 +316,11 @@ def restart_fitted(run: SupervisedRun, failed: FailedAttempt) -> tuple[Supervise
         if prepared is None:
             return None
         reason = f"{failure.process_name} failed with the settings that were chosen to save memory"
+    elif failure.kind == ChangedLoss.__name__:
+        prepared = run.refitter.undo_division(run.prepared, failure, find_restart_point(run))
+        if prepared is None:
+            return None
+        reason = "the micro-batches that Weft had chosen changed the loss"
     elif run.refitter.has_remedy(run.prepared, failure):
         prepared = run.refitter.refit(run.prepared, failure, find_restart_point(run))
         if prepared is None and not run.prepared.pattern.capabilities.is_elastic:

@@ -46,7 +46,8 @@ class LossComparison:
 
     Args:
         batches: The parts, followed by the whole batch.
-        loss_of: Computes the loss of a batch with a seed. It returns NaN on a rank that does not have the loss.
+        loss_of: Computes the mean loss of a batch with a seed, and its weight. The loss is NaN on a rank that does not
+            have it.
         dtype: The least precise dtype of the computation.
         largest: Returns the maximum of its argument over the ranks that compute together.
 
@@ -59,7 +60,7 @@ class LossComparison:
         self,
         task: Task,
         batches: Sequence[Any],
-        loss_of: Callable[[Any, int], float],
+        loss_of: Callable[[Any, int], tuple[float, float]],
         dtype: str,
         largest: Callable[[float], float] = float,
     ) -> None:
@@ -70,10 +71,8 @@ class LossComparison:
         self._seeds = count()
 
         # As in training, a part without weight is skipped. All ranks must run the same number of passes, though.
-        weighted = [(part, weight) for part in parts if (weight := count_examples(task, part))]
-        fillers = int(largest(len(weighted))) - len(weighted)
-        filler = weighted[0][0] if weighted else parts[0]
-        self._parts = weighted + [(filler, 0.0)] * fillers
+        self._parts = [part for part in parts if count_examples(task, part)]
+        self._fillers = [(self._parts or parts)[0]] * (int(largest(len(self._parts))) - len(self._parts))
 
         self.losses = self._measure()
         self.own_error = self._error_of(self.losses)
@@ -96,14 +95,16 @@ class LossComparison:
         return ROUNDING if error <= rounding_allowance(difference_of_rerun) else error
 
     def _measure(self) -> Losses:
-        losses = [(self._run(part), weight) for part, weight in self._parts]
+        losses = [self._run(part) for part in self._parts]
+        for filler in self._fillers:
+            self._run(filler)
         total = sum(weight for _, weight in losses)
-        together = self._run(self._whole)
+        together, _ = self._run(self._whole)
         if not total:
             return Losses(math.nan, math.nan)
         return Losses(together, sum(loss * weight for loss, weight in losses if weight) / total)
 
-    def _run(self, batch: Any) -> float:
+    def _run(self, batch: Any) -> tuple[float, float]:
         return self._loss_of(copy.deepcopy(batch), next(self._seeds))  # the loss may modify its batch
 
     def _error_of(self, losses: Losses) -> float | None:

@@ -1,7 +1,7 @@
 """Repeats the check of a divided batch during the run, with the real batches and the current weights.
 
-It applies if Weft has chosen the micro-batches. A loss may couple its examples only once the model has learned
-something, or once a hook has turned on a term or a BatchNorm layer.
+It applies if Weft has chosen the micro-batches, or has found the weights of the parts. A loss may couple its examples
+only once the model has learned something, or once a hook has turned on a term or a BatchNorm layer.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 from functools import partial
+from typing import Literal
 
 import torch
 from torch import nn
@@ -26,24 +27,36 @@ from weft.machine.resource_usage import PeakMemory
 from weft.resilience.failure_policy import ChangedLoss
 from weft.utils.manual_pages import as_sentence
 from weft.utils.run_origin import DivisionFacts
-from weft.verification import Check
+from weft.verification import ACCEPT_DIVISION, Check
 
 FIRST_STEP = 16
 GROWTH = 4  # of the intervals
 TIME_SHARE = 0.01  # of the run, for all comparisons
 SHORTEST_RUN_S = 600.0  # a shorter run gets the time of this one
+NORMALIZES = "BatchNorm is in training mode"
+REMEDY = (
+    "If the loss has become a mean over something else, define num_examples(self, batch). If it has begun to compare "
+    "examples, collect them with weft.gather."
+)
 
 
-def way_around(ctx: Context) -> str:
-    """Return how the user can avoid the micro-batches that Weft has chosen, or "" if it has chosen none."""
+def chosen_division(ctx: Context) -> Literal["grouped", "undoable", ""]:
+    """Return which kind of micro-batches Weft has chosen, or "" if it has chosen none."""
     facts = ctx.facts
-    is_fitted = is_division_fitted(ctx.config)
-    if facts.grouping and (is_fitted or not facts.grouping.limits.tokens):
-        return "remove example_length"
-    if (ctx.pattern.workload.stage_microbatches(facts) or 1) > 1:
-        is_chosen = is_fitted or ctx.pattern.workload.chooses_microbatches(ctx.world)
-        return "use -o microbatches=1" if is_chosen else ""
-    return "use -o accumulate=1, and save memory with -o recompute=true or more workers" if is_fitted else ""
+    workload = ctx.pattern.workload
+    if is_division_fitted(ctx.config):
+        return "undoable"
+    if facts.grouping and not facts.grouping.limits.tokens:
+        return "grouped"
+    has_stages = (workload.stage_microbatches(facts) or 1) > 1
+    return "undoable" if has_stages and workload.chooses_microbatches(ctx.world) else ""
+
+
+def has_fixed_division(ctx: Context) -> bool:
+    """Return True if the user's own settings divide a batch that the run promises to train like one process."""
+    workload = ctx.pattern.workload
+    has_workers = workload.trains_one_model and workload.num_local_batches(ctx.world) > 1
+    return has_workers or (workload.has_microbatches(ctx.facts) and not chosen_division(ctx))
 
 
 def due_steps(total_steps: int) -> list[int]:
@@ -65,14 +78,18 @@ class DivisionRecheck:
     """Decides when to compare a local batch with its micro-batches, and reports a difference.
 
     After a lack of memory, a new division is on trial until the step that failed. The comparison then runs before the
-    first step and before that one, and a difference makes the launcher choose another remedy.
+    first step and before that one. A difference makes the launcher undo a division that Weft has chosen, and otherwise
+    stops the run.
     """
 
     def __init__(self, passes: RecheckPasses) -> None:
         ctx = passes.ctx
         self.passes = passes
         self.ctx = ctx
-        self.remedy = way_around(ctx)
+        self.chosen = chosen_division(ctx)
+        self.is_accepted = ctx.task.depends_on_batch_division or ctx.config.accepts_differences
+        self.is_fixed = has_fixed_division(ctx) and not self.is_accepted
+        self.applies = bool(self.chosen) or (self.is_fixed and ctx.facts.findings.weighting.is_uneven)
         self._due: list[int] = []
         self._trials: list[int] = []
         self._first_step = 0
@@ -85,7 +102,7 @@ class DivisionRecheck:
             memory: Measures the peak of the first steps, which must not include the comparison.
         """
         facts = self.ctx.facts.findings.division
-        if facts is None or not self.remedy or not self.ctx.run_dir:  # temporary workers have no folder
+        if facts is None or not self.applies or not self.ctx.run_dir:  # temporary workers have no folder
             return
         step = self.passes.worker.step + 1
         if not self._first_step:
@@ -99,20 +116,23 @@ class DivisionRecheck:
             finding = self._check(facts, indices)
         if memory is not None and is_decisive:
             memory.begin()
-        if finding and is_decisive:
-            raise ChangedLoss(f"At step {step}, {finding}.")
         if finding:
-            self.ctx.verifier.mismatch(
-                Check.DIVIDED_BATCH,
-                f"At step {step}, {finding}. The micro-batches that Weft has chosen therefore change the result. To "
-                f"keep each local batch together, {self.remedy}.",
-            )
+            self._respond(f"At step {step}, {finding}.", is_decisive)
+
+    def _respond(self, finding: str, is_decisive: bool) -> None:
+        is_undoable = self.chosen == "undoable"
+        changes_workers = self.is_fixed and NORMALIZES not in finding  # BatchNorm is known to be local
+        if is_undoable and (is_decisive or not changes_workers):
+            raise ChangedLoss(finding)
+        remedy = "Remove example_length." if self.chosen == "grouped" else REMEDY
+        text = f"{finding} Dividing a batch therefore changes the result. {remedy} {ACCEPT_DIVISION}"
+        self.ctx.verifier.mismatch(Check.DIVIDED_BATCH, text)
 
     def _begin(self, step: int) -> None:
         ctx = self.ctx
         self._first_step = step
         self._started_s = time.monotonic()
-        self._due = [each for each in due_steps(ctx.total_steps) if each >= step]
+        self._due = [each for each in due_steps(ctx.total_steps) if each >= step and not self.is_accepted]
         if ctx.failed_step and not ctx.elastic.is_late:
             self._trials = [step, ctx.failed_step]
 
@@ -178,6 +198,8 @@ class DivisionRecheck:
         with torch.enable_grad(), passes.trying(facts.computes_gradients), in_eval_mode(random_layers):
             comparison = passes.compare(batches, facts.dtype)
             normalizes = passes.largest(has_batch_norm(model))  # then noise in the losses does not matter
+            if normalizes and not self.chosen:
+                return self._give_up("BatchNorm normalizes each part of a batch separately.")
             error = math.inf if normalizes else comparison.confirmed_error()
 
         if error == RANDOM:
@@ -191,7 +213,7 @@ class DivisionRecheck:
         if comparison.own_error is None or (abs(comparison.own_error) <= 1 and not normalizes):
             return ""  # another rank reports it
         finding = comparison.losses.describe(ctx.task, size, num_parts)
-        return f"BatchNorm is in training mode, and {finding}" if normalizes else finding
+        return f"{NORMALIZES}, and {finding}" if normalizes else finding
 
     def _give_up(self, why: str) -> str:
         self._due = []

@@ -15,7 +15,7 @@ from weft.engine.evaluation.metrics import evaluating
 from weft.engine.facts import GroupingFacts
 from weft.engine.metric_goals import declares_no_loss
 from weft.utils.manual_pages import as_sentence
-from weft.verification import Check
+from weft.verification import ACCEPT_DIVISION, Check
 
 # A check runs three small forward passes, which cost at most about one step.
 PERIOD = 512
@@ -23,8 +23,8 @@ EARLY_STEP = 16
 MAX_EXAMPLES = 16
 CERTAIN = 10  # tolerances; a smaller error may be rounding that a router or a sharp softmax has amplified
 REMEDY = (
-    "Mask the padding, and define num_examples(self, batch) if the loss is a mean over tokens. If it compares examples "
-    "with each other, remove example_length."
+    "Mask the padding, and define num_examples(self, batch) if the loss is a masked mean. If it compares examples "
+    f"with each other, remove example_length. {ACCEPT_DIVISION}"
 )
 
 
@@ -37,6 +37,8 @@ def recheck_grouping(passes: RecheckPasses, grouping: GroupingFacts, indices: In
     ctx = passes.ctx
     step = passes.worker.step + 1
     why_not = ctx.facts.findings.unchecked.get(Check.GROUPED_LOSS) or grouping.why_unchecked
+    if ctx.task.depends_on_batch_division:
+        return
     if why_not:
         ctx.verifier.skipped(Check.GROUPED_LOSS, why_not)
         return

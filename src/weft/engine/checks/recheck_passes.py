@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 from weft.comm.link import uncounted
@@ -13,11 +14,13 @@ from weft.engine.checks.check_errors import describe_error
 from weft.engine.checks.divided_loss import LossComparison
 from weft.engine.checks.fetched_examples import Examples
 from weft.engine.checks.split_loss import why_not_repeatable
+from weft.engine.feed.batches import count_examples
 from weft.engine.feed.loading.dataset_state import DatasetState
 from weft.engine.model.activation_memory import discarding_activations
 from weft.engine.model.precision import full_precision
 from weft.engine.step.forward_backward import ForwardBackward
 from weft.engine.step.grouped_data import reduced
+from weft.engine.step.loss_weigher import LossWeigher
 from weft.engine.step.training_data import TrainingData
 from weft.engine.tolerances import least_precise
 from weft.resilience.task_faults import sparing_check
@@ -74,9 +77,14 @@ class RecheckPasses:
     def compare(self, batches: list[Any], dtype: str) -> LossComparison:
         """Compare the last of ``batches`` with the others. ``dtype`` is the least precise one without autocast."""
 
-        def loss_of(batch: Any, seed: int) -> float:
-            loss = self.passes.trial_forward(batch, seed)
-            return math.nan if loss is None else float(loss.detach())
+        task = self.ctx.task
+        weigher = LossWeigher(task, self.ctx.facts.findings.weighting)
+
+        def loss_of(batch: Any, seed: int) -> tuple[float, float]:
+            weight = count_examples(task, batch)
+            loss, correction = weigher.run(partial(self.passes.trial_forward, batch, seed), batch)
+            value = math.nan if loss is None else float(loss.detach())
+            return value * correction.loss, weight * float(correction.weight)
 
         dtype = least_precise(["float32", dtype, self.ctx.pattern.step_options.autocast_dtype])
-        return LossComparison(self.ctx.task, batches, loss_of, dtype, self.largest)
+        return LossComparison(task, batches, loss_of, dtype, self.largest)

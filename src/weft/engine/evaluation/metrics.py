@@ -21,6 +21,7 @@ from weft.engine.model.batch_placement import set_modes
 from weft.engine.optimizers.optimizer_modes import evaluation_weights
 from weft.errors import TaskError, WeftError
 from weft.task import PerExample, Task
+from weft.task_support.loss_sums import loss_sums
 
 #: The sum and the count of each metric, or its values for each example.
 MetricSums = Mapping[str, tuple[Tensor, float] | PerExample]
@@ -90,7 +91,7 @@ def evaluate_batch(task: Task, model: nn.Module, batch: Any) -> MetricSums:
     """
     with naming_phase(task, IN_LOSS if type(task).evaluate is Task.evaluate else "evaluate in eval mode"):
         parts = task.evaluate(model, batch)
-    return validate_sums(task, batch, parts, lambda: task.loss(model, batch))
+    return validate_sums(task, parts, lambda: loss_sums(task, model, batch))
 
 
 def first_evaluation(task: Task, model: nn.Module, batch: Any) -> tuple[MetricSums, bool]:
@@ -108,10 +109,10 @@ def first_evaluation(task: Task, model: nn.Module, batch: Any) -> tuple[MetricSu
         return evaluate_batch(task, model, batch), True
 
 
-def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -> MetricSums:
+def validate_sums(task: Task, parts: Any, sum_loss: Callable[[], Any]) -> MetricSums:
     """Validate ``parts``, the result of ``Task.evaluate``, and convert its sums to float64 CPU tensors.
 
-    If ``parts`` has no "loss" entry, ``loss()`` is called to add one.
+    If ``parts`` has no "loss" entry, ``sum_loss()`` returns it.
     """
     method = f"{type(task).__name__}.evaluate"
     if not isinstance(parts, Mapping):
@@ -120,9 +121,8 @@ def validate_sums(task: Task, batch: Any, parts: Any, loss: Callable[[], Any]) -
             f"(num_correct, num_examples)}}."
         )
     if "loss" not in parts:
-        n = task.num_examples(batch)
         with naming_phase(task, IN_LOSS):
-            parts = {"loss": (loss() * n, n), **parts}
+            parts = {"loss": sum_loss(), **parts}
     elif parts["loss"] is None:
         parts = {**parts, "loss": (torch.zeros(NO_LOSS), 0)}
     elif isinstance(parts["loss"], PerExample):

@@ -30,9 +30,11 @@ from weft.engine.metric_goals import by_set, qualified
 from weft.engine.model.running_buffers import discard_writes
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.step.forward_backward import Precision
+from weft.engine.step.loss_weigher import LossWeigher
 from weft.engine.step_options import validation_batch_size
 from weft.errors import TaskError
 from weft.machine.out_of_memory import in_phase
+from weft.task_support.loss_sums import summing_losses_with
 
 
 class Part(NamedTuple):
@@ -199,7 +201,9 @@ class Validation:
         ctx = self.ctx
         worker = self.worker
         seed_torch(key_int(worker.seed, "evaluate"))
+        weigher = LossWeigher(ctx.task, ctx.facts.findings.weighting)
         with (
+            summing_losses_with(partial(weigher.loss_sums, ctx.config.batch)),
             discard_writes(worker.buffers.running_places),
             evaluating(worker.model, ctx.facts.task.evaluates_with_gradients, self._switched_optimizer),
         ):

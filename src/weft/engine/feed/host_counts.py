@@ -45,11 +45,15 @@ class HostPlacer(BatchPlacer):
         return host.to(tensor.dtype, copy=self.clones)
 
 
+def has_own_count(task: Task) -> bool:
+    """Return True if the task overrides ``num_examples``."""
+    return getattr(task.num_examples, "__func__", None) is not Task.num_examples
+
+
 def call_num_examples(task: Task, batch: Any) -> Any:
     """Return ``task.num_examples(batch)``, without waiting for the GPU if ``batch`` is the latest one."""
     kind = type(task)
-    is_default = getattr(task.num_examples, "__func__", None) is Task.num_examples
-    if not HOST_COPIES or is_default or not _counts_on_host.get(kind, True):
+    if not HOST_COPIES or not has_own_count(task) or not _counts_on_host.get(kind, True):
         return task.num_examples(batch)
     examples = recorded_examples(batch)
     if examples is None or not any(tensor in HOST_COPIES for _, tensor in tensors_in(batch)):

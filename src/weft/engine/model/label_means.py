@@ -40,15 +40,22 @@ class LabelMeanCalls(TorchFunctionMode):
     def __init__(self) -> None:
         super().__init__()
         self.found: list[LabelMean] = []
+        self.has_gradient: list[bool] = []  # for each of them
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
+        result = func(*args, **kwargs)
         if func in TARGET_POSITIONS and kwargs["reduction"] == "mean":
             target = args[TARGET_POSITIONS[func]]
             ignore_index = IGNORE_INDEX if kwargs["ignore_index"] is None else kwargs["ignore_index"]
             if not target.is_floating_point():  # probabilities have no ignored labels
                 self.found.append(LabelMean(target, kwargs["weight"], ignore_index))
-        return func(*args, **kwargs)
+                self.has_gradient.append(result.requires_grad)
+        return result
+
+    def lack_labels(self) -> bool:
+        """Return True if there are such means, but all of them are 0 / 0. This waits for a GPU."""
+        return bool(self.found) and not any(mean.denominator() for mean in self.found)
 
 
 def label_means_in(loss: Tensor) -> list[LabelMean]:

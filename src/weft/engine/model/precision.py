@@ -74,8 +74,10 @@ def without_compilation() -> Iterator[None]:
         yield
 
 
-def initial_gradient(loss: torch.Tensor, scale: float) -> torch.Tensor:
+def initial_gradient(loss: torch.Tensor, scale: torch.Tensor | float) -> torch.Tensor:
     """Return the gradient of ``scale * loss`` with respect to ``loss``. It is infinite if the dtype is too narrow."""
+    if isinstance(scale, torch.Tensor):
+        return scale.to(loss)
     return torch.full_like(loss, math.inf if scale > torch.finfo(loss.dtype).max else scale)
 
 

@@ -18,6 +18,7 @@ class Cause(Enum):
     ROUTERS = auto()  # so do the gradients of the routers in a mixture of experts
     PARTS = auto()  # it depends on them by mistake: through their padding, or because it is undefined for a part
     GATHERING = auto()  # the loss misreads the rows that ``weft.gather`` returns
+    SUM = auto()  # it is a sum over the examples
     OTHER = auto()
 
 
@@ -28,10 +29,11 @@ class Passed:
 
 @dataclass(frozen=True)
 class Failed:
-    """The outcome of a check that found a problem. ``finding`` is the warning for the user."""
+    """The outcome of a check that found a problem. ``finding`` describes it to the user, with a remedy."""
 
     finding: str
     cause: Cause = Cause.OTHER
+    is_certain: bool = True  # False if it need not change the run's result
 
 
 @dataclass(frozen=True)
@@ -89,6 +91,11 @@ def lacks_memory(outcome: Outcome) -> bool:
 def finding_of(outcome: Outcome | None) -> str:
     """Return the warning of a failed check, or ""."""
     return outcome.finding if isinstance(outcome, Failed) else ""
+
+
+def shows_wrong_weights(outcome: Outcome | None) -> bool:
+    """Return True if a check found that a batch's parts would add up to it with other weights."""
+    return isinstance(outcome, Failed) and outcome.cause in (Cause.SUM, Cause.OTHER)
 
 
 def shows_coupling(outcome: Outcome | None) -> bool:

@@ -31,6 +31,11 @@ class RequestedRun:
         return self.pattern.workload.has_private_data
 
     @property
+    def accepts_division(self) -> bool:
+        """Whether the result may depend on how the run divides its batches."""
+        return self.task.depends_on_batch_division or self.config.accepts_differences
+
+    @property
     def num_local_batches(self) -> int:
         return self.pattern.workload.num_local_batches(self.config.workers)
 
@@ -58,7 +63,7 @@ class PreflightRequest(RequestedRun):
         per_host: The number of workers that will share this host.
         saved_model: The tensor shapes in the checkpoint to start from.
         shares_gpus: Whether all workers on this host see the same GPUs.
-        is_checked: Whether to skip the slow checks that only lead to warnings, because an earlier run has made them.
+        is_checked: Whether to skip the slow checks that do not affect the plan, because an earlier run has made them.
         is_timed: Whether a plan is based on the facts. Otherwise they are only compared with those of another
             preflight, which needs no timings and no checks.
         measures_rounding: Whether to measure ``StepProfile.loss_rounding``.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 from collections.abc import Callable
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -13,11 +14,15 @@ from torch.utils.data import Subset
 
 from weft.data.partition import Indices
 from weft.engine.checks.fetched_examples import copy_of
+from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import Casting
 from weft.engine.feed.batches import BatchCollator, BatchLoader, count_examples, has_rows
 from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.inspection.rng_state import cpu_rng_state, generator_state
+from weft.engine.model.activation_memory import discarding_activations
+from weft.engine.model.label_means import LabelMeanCalls
+from weft.engine.model.precision import without_compilation
 from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.data import Data
@@ -74,6 +79,8 @@ class TrialBatches:
         self.data = data
         self._placement = (run.task, device, casting)
         self.train = BatchLoader(data.train, *self._placement)
+        #: The model whose loss must show that a batch has labels. It is set once a batch without any has come up.
+        self.model: nn.Module | None = None
 
     @cached_property
     def validation(self) -> dict[str, BatchLoader]:
@@ -85,7 +92,7 @@ class TrialBatches:
     def of_size(self, examples: int, from_end: bool = False) -> Any:
         """Return a batch of up to ``examples`` training examples, from the start or the end of the dataset.
 
-        Batches for which ``Task.num_examples`` returns 0 are skipped if possible, because their loss may be NaN.
+        Batches without labels are skipped if possible, because their loss may be NaN.
         """
         data = self.data
         pattern = self.run.pattern
@@ -101,9 +108,17 @@ class TrialBatches:
             choices = (each[-examples:] if from_end else each[:examples] for each in data.sampled)
         for indices in choices:
             batch = self.train(indices) if data.first is None else self.train.of([data.first[k] for k in indices])
-            if count_examples(self.run.task, batch):
+            if self._has_labels(batch):
                 break
         return batch
+
+    def _has_labels(self, batch: Any) -> bool:
+        task = self.run.task
+        if self.model is None:
+            return bool(count_examples(task, batch))
+        with discarding_activations(), without_compilation(), LabelMeanCalls() as means:
+            trial_pass(task, self.model, copy.deepcopy(batch))
+        return not means.lack_labels()
 
 
 class ProbeLoader(PrivateBatchLoader):

@@ -16,9 +16,11 @@ from weft.engine.attributes.attribute_state import AttributeState, Location
 from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.facts import SideEffects
 from weft.engine.feed.batches import check_loss, count_examples
+from weft.engine.feed.host_counts import has_own_count
 from weft.engine.inspection.fingerprints import LARGE, checksum
 from weft.engine.inspection.rng_state import random_state
 from weft.engine.model.activation_memory import SavedBytes
+from weft.engine.model.label_means import LabelMeanCalls
 from weft.engine.model.parameters import (
     ParameterWatcher,
     check_no_outside_parameters,
@@ -43,12 +45,20 @@ from weft.errors import Incompatible, TaskError
 from weft.machine.out_of_memory import in_phase
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
+from weft.utils.run_origin import LossWeighting
+
+MAX_WEIGHTINGS = 3  # each may cost a check of a divided batch
+
+
+class Unlabeled(TaskError):
+    """Raised if the trial step's batch has no label, so that it shows nothing about the task."""
 
 
 class StepFindings(NamedTuple):
     """The findings from a task's first step."""
 
     loss: float
+    weightings: list[LossWeighting]  # one for each distinct denominator of the cross-entropies in the loss
     activation_bytes: int
     logits_bytes: int
     backward_dtypes: set[torch.dtype]
@@ -66,6 +76,7 @@ class PassFindings(NamedTuple):
 
     batch: Any
     loss: float
+    weightings: list[LossWeighting]
     saved: SavedBytes
     used: dict[str, nn.Parameter]  # the parameters that have a gradient
     gradient_order: list[str]
@@ -124,8 +135,10 @@ class TrialStep:
             describe_nan: Returns a description of where a batch contains NaN, or "".
             is_split: Whether other workers get other batches in the same step.
         """
-        loss, saved = self._forward(batch)
-        self._check_loss(loss, batch, describe_nan)
+        examples = count_examples(self.task, batch)
+        with LabelMeanCalls() as means:
+            loss, saved = self._forward(batch)
+        self._check_loss(loss, batch, examples, means, describe_nan)
         self._check_backward_calls(is_split)
         check_no_outside_parameters(self.task, self.model, loss)
         changed_option = next(differing_options(self.options, self.optimizer), "")
@@ -133,7 +146,9 @@ class TrialStep:
         watched = {} if self.pattern.capabilities.splits_model else self.params
         with recording_gradient_order(watched) as gradient_order:
             used = self._backward(batch, loss)
-        return PassFindings(batch, loss.item(), saved, used, gradient_order, changed_option)
+        return PassFindings(
+            batch, loss.item(), weightings_of(means, examples), saved, used, gradient_order, changed_option
+        )
 
     def has_unused_parameters(self, passes: PassFindings) -> bool:
         """Return True if a trainable parameter outside the skipped blocks has no gradient."""
@@ -148,7 +163,7 @@ class TrialStep:
         Args:
             other_batch: Builds a second batch, like the one that another worker would get in the same step.
         """
-        batch, loss, saved, used, gradient_order, changed_option = passes
+        batch, loss, weightings, saved, used, gradient_order, changed_option = passes
         sparse = {n for n, p in used.items() if cast(Tensor, p.grad).is_sparse}
         loss_effects = self._loss_side_effects(used, changed_option)
 
@@ -168,6 +183,7 @@ class TrialStep:
 
         return StepFindings(
             loss=loss,
+            weightings=weightings,
             activation_bytes=saved.total,
             logits_bytes=saved.logits,
             backward_dtypes=saved.dtypes,
@@ -196,13 +212,19 @@ class TrialStep:
             loss = trial_pass(self.task, self.model, batch, undo=False)
         return loss, saved
 
-    def _check_loss(self, loss: Tensor, batch: Any, describe_nan: Callable[[Any], str]) -> None:
+    def _check_loss(
+        self, loss: Tensor, batch: Any, examples: float, means: LabelMeanCalls, describe_nan: Callable[[Any], str]
+    ) -> None:
         check_loss(loss, self.task)
-        examples = count_examples(self.task, batch)
         if not examples > 0:
             raise TaskError(
                 f"{self.name}.num_examples returned {examples:g} for each of the first batches. "
                 "It must return a positive number."
+            )
+        if not (torch.isfinite(loss) and loss) and means.lack_labels() and not has_own_count(self.task):
+            raise Unlabeled(
+                f"{self.name}.loss averages a cross-entropy, but none of the first batches has a label. Check that "
+                "the targets differ from its ignore_index."
             )
         if not torch.isfinite(loss):
             advice = describe_nan(batch) or "check the data and the initial weights."
@@ -327,6 +349,22 @@ def probe_repeated_writes(task: Task, model: nn.Module, batch: Callable[[], Any]
         f"{type(task).__name__}.loss changes {abbreviate_names(changed)} on every call, which here means once "
         "per micro-batch and several times per step."
     )
+
+
+def weightings_of(means: LabelMeanCalls, examples: float) -> list[LossWeighting]:
+    by_denominator: dict[float, LossWeighting] = {}
+    for index, mean in enumerate(means.found):
+        denominator = float(mean.denominator())
+        if means.has_gradient[index] and denominator > 0 and denominator not in by_denominator:
+            has_class_weights = mean.class_weights is not None and len(mean.class_weights.unique()) > 1
+            by_denominator[denominator] = LossWeighting(
+                kind="labels",
+                index=index,
+                labels_per_example=denominator / examples,
+                has_class_weights=has_class_weights,
+                is_uneven=has_class_weights,
+            )
+    return list(by_denominator.values())[:MAX_WEIGHTINGS]
 
 
 def differing_options(before: list[dict[str, Any]], optimizer: torch.optim.Optimizer) -> Iterator[str]:

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from weft.comm.link import Link, SoloLink
 from weft.engine.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.engine.context import Context, Resume, StepReport
+from weft.engine.feed.host_counts import has_own_count
 from weft.engine.gradients.collected_gradients import dense
 from weft.engine.gradients.flat_buffers import all_finite, largest_magnitude, local_tensors
 from weft.engine.gradients.loss_scaler import LossScaler
@@ -45,8 +46,8 @@ def needs_exact_weights(ctx: Context) -> bool:
     """
     if any(p.trainable and p.dtype == "float16" for p in ctx.facts.model.params):
         return True
-    has_own_count = isinstance(ctx.task, Task) and type(ctx.task).num_examples is not Task.num_examples
-    return has_own_count and (ctx.pattern.step_options.scales_loss or ctx.pattern.common_options.compress == "fp16")
+    counts_items = isinstance(ctx.task, Task) and has_own_count(ctx.task)
+    return counts_items and (ctx.pattern.step_options.scales_loss or ctx.pattern.common_options.compress == "fp16")
 
 
 class WorkerModel:
@@ -76,6 +77,9 @@ class WorkerModel:
         self.averaged_over = ctx.pattern.workload.num_local_batches(ctx.world)  # the number of averaged local batches
         self.total_examples = 0.0  # the total number of examples in those batches in this step, as far as it is known
         self.local_weight = 0.0  # the weight of this worker's local batch
+        self.global_examples = 0  # the size of this step's global batch
+        #: Its share of the step's examples, which weights its buffers if its labels weight its loss.
+        self.example_share: float | None = None
         self.averaging_link: Link = SoloLink()  # connects the workers whose gradients are averaged
         self.exact_weight = 0.0  # their total weight in this step, if they have called ``agree_on_weight``
         self.lockstep_link: Link = SoloLink()  # connects the workers of a split model that run each pass together

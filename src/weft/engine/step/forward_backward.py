@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, NamedTuple
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
 
 import torch
 from torch import Tensor
@@ -20,16 +21,34 @@ from weft.engine.side_effects import undoing_side_effects
 from weft.engine.step.exchange import WorkerModel, needs_exact_weights
 from weft.engine.step.global_batch.batch_norm import GlobalBatchNorm
 from weft.engine.step.global_batch.group import zero_nan_gradients
+from weft.engine.step.loss_weigher import Correction, LossWeigher
 from weft.engine.step.training_data import TrainingData
 from weft.errors import DataError
+from weft.task_support.logged_values import TaskLog
 
+T = TypeVar("T")
 Precision = Callable[[], AbstractContextManager[Any]]
-#: A micro-batch's loss, which may still be on its way from a GPU, with its weight and its dataset indices.
-PendingLoss = tuple[Tensor, float, Indices]
+
+
+class PendingLoss(NamedTuple):
+    """The loss of a forward pass, which may still be on its way from a GPU."""
+
+    loss: Tensor
+    weight: float  # according to ``Task.num_examples``
+    correction: Correction
+    logged: range  # its entries in the step's log
+
+    def read(self, log: TaskLog) -> tuple[float, float]:
+        """Return the corrected loss and weight, and give the logged values that weight. Call this once."""
+        factor = float(self.correction.weight)
+        log.reweigh(self.logged, factor)
+        if self.weight and not factor:  # the loss of a pass without labels is 0 / 0
+            return 0.0, 0.0
+        return self.loss.item() * self.correction.loss, self.weight * factor
 
 
 class LocalLoss(NamedTuple):
-    """The loss summed over a local batch, and the batch's weight from ``Task.num_examples``."""
+    """The loss summed over a local batch, and the batch's weight."""
 
     total: float
     weight: float
@@ -59,6 +78,8 @@ class ForwardBackward:
         self.task = worker.ctx.task
         self.precision = precision
         self.needs_exact_weights = needs_exact_weights(worker.ctx)
+        self.weigher = LossWeigher.for_training(self.task, worker.ctx.pattern, worker.ctx.facts)
+        self.is_divided = True  # whether the current step's global batch has several parts
 
     def run(self, data: TrainingData, indices: Indices) -> LocalLoss:
         """Run forward and backward on each micro-batch, and accumulate the gradients.
@@ -76,7 +97,8 @@ class ForwardBackward:
         loaded = self.load_all(data, microbatches) if self.needs_exact_weights else []
         last, fraction = self._plan_last_backward(microbatches, loaded)
 
-        losses: list[PendingLoss] = []
+        self.is_divided = data.num_local_batches > 1 or len(microbatches) > 1
+        losses: list[tuple[PendingLoss, Indices]] = []
         batch = None
         for number, microbatch in enumerate(microbatches):
             with timer.phase("data"):
@@ -86,13 +108,17 @@ class ForwardBackward:
             has_rows = bool(len(microbatch) if group.communicates else weight)
 
             with timer.phase("forward"), group.computing(has_rows):
-                loss = self._forward(batch, weight, has_rows)
-                self._record_loss(losses, loss, weight, microbatch)
+                first_logged = len(worker.report.logged.entries)
+                loss, correction = self.weighed(partial(self._forward, batch, weight, has_rows), batch, weight)
+                if weight or not group.communicates:
+                    losses.append((self.fetch(loss, weight, correction, first_logged), microbatch))
+                else:  # the pass runs only to take part in the other workers' collectives
+                    zero_nan_gradients(loss)
 
             with timer.phase("backward"), group.computing(has_rows):
                 scaling = self._begin_last_backward(fraction) if number == last else nullcontext()
                 with scaling:
-                    scale = weight / (worker.divisor * fraction)
+                    scale = correction.weight * (correction.loss * weight / (worker.divisor * fraction))
                     self.backward(loss, scale, is_final=number + 1 == len(microbatches))
 
         # A filler's zeros would make the optimizer step the parameters that no example has used.
@@ -128,22 +154,31 @@ class ForwardBackward:
             return nullcontext()
         return scaling_gradients(self.worker.params.values(), fraction)
 
-    def _record_loss(self, losses: list[PendingLoss], loss: Tensor, weight: float, microbatch: Indices) -> None:
-        """Append ``loss`` to ``losses``, unless its pass runs only to take part in the other workers' collectives."""
-        if weight or not self.worker.batch_group.communicates:
-            losses.append((self.worker.timer.fetch(loss), weight, microbatch))
-        else:
-            zero_nan_gradients(loss)
+    def weighed(self, forward: Callable[[], T], batch: Any, weight: float) -> tuple[T, Correction]:
+        """Run a forward pass. It needs no correction if it is a filler, or the only pass of its step."""
+        if not (weight and self.is_divided):
+            return forward(), Correction()
+        return self.weigher.run(forward, batch, self.worker.global_examples)
+
+    def fetch(self, loss: Tensor, weight: float, correction: Correction, first_logged: int) -> PendingLoss:
+        """End a forward pass, which began when the step's log had ``first_logged`` entries."""
+        logged = range(first_logged, len(self.worker.report.logged.entries))
+        correction = correction.fetched()  # first, because the timer waits only until the loss has arrived
+        return PendingLoss(self.worker.timer.fetch(loss), weight, correction, logged)
 
     def _read_losses(
-        self, data: TrainingData, losses: list[PendingLoss], microbatches: Sequence[Indices], latest_batch: Any
+        self,
+        data: TrainingData,
+        losses: list[tuple[PendingLoss, Indices]],
+        microbatches: Sequence[Indices],
+        latest_batch: Any,
     ) -> LocalLoss:
         """Sum the losses, and check the inputs of any that is not finite. This waits for a GPU, so it comes last."""
         self.worker.timer.wait()
         total = 0.0
         total_weight = 0.0
-        for fetched, weight, microbatch in losses:
-            value = fetched.item()
+        for pending, microbatch in losses:
+            value, weight = pending.read(self.worker.report.logged)
             total += value * weight
             total_weight += weight
             if math.isfinite(value):
@@ -155,10 +190,11 @@ class ForwardBackward:
                 self.check_inputs(data, value, reloaded)
         return LocalLoss(total, total_weight)
 
-    def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
+    def backward(self, loss: Tensor, scale: Tensor | float, is_final: bool) -> None:
         """Add the gradients of ``scale * loss``. ``is_final`` marks a step's last micro-batch, counting fillers."""
-        scale *= self.worker.scaler.scale
-        loss.backward(gradient=None if scale == 1.0 else initial_gradient(loss, scale))
+        scale = scale * self.worker.scaler.scale
+        is_one = isinstance(scale, float) and scale == 1.0
+        loss.backward(gradient=None if is_one else initial_gradient(loss, scale))
 
     def check_overflow(self) -> None:
         """With loss scaling, wait for the backward passes, and agree with the other workers whether to skip the step.

@@ -127,8 +127,8 @@ def add_running_buffers(replica: WorkerModel, names: Collection[str]) -> None:
 
 def zero_weight_error(weight: float, when: str) -> TaskError:
     return TaskError(
-        f"The task's num_examples added up to {weight:g} over all workers {when}, but the total must be positive. Use "
-        "a larger --batch, or remove the examples for which num_examples is 0 from the training set."
+        f"The task's labels or its num_examples added up to {weight:g} over all workers {when}, but the total must be "
+        "positive. Use a larger --batch, or remove the examples that have no labels from the training set."
     )
 
 
@@ -266,7 +266,11 @@ class GradientAllReduce(Exchange):
         self._fill_tail(update, is_global)
         if self.running.count != len(replica.running):
             self.running = self._make_running()
-        staged = self.running.stage(replica.local_weight / replica.divisor)
+        is_by_examples = replica.example_share is not None
+        buffer_scale = (
+            replica.local_weight / replica.divisor if replica.example_share is None else replica.example_share
+        )
+        staged = self.running.stage(buffer_scale)
 
         self._exchange([*staged, self.tail])
 
@@ -283,9 +287,10 @@ class GradientAllReduce(Exchange):
             return Update({}, 0.0, update.version)  # this island got no examples from a short batch
         self._check(losses, weights)
         correction = replica.divisor / sum(weights)  # 1 unless local batches or the task's counts are uneven
-        self.running.finish(correction)
+        buffer_correction = 1.0 if is_by_examples else correction
+        self.running.finish(buffer_correction)
         if any(late_buffers):
-            self.reduce_late_buffers(replica.local_weight / replica.divisor, correction)
+            self.reduce_late_buffers(buffer_scale, buffer_correction)
         if replica.scaler.has_overflow:
             return Update({}, sum(weights), update.version)
 

@@ -251,6 +251,7 @@ class Replica(WorkerModel):
         self.epoch = draw.epoch + draw.last
         set_position(self.task, self.step, draw.epoch)
         enter_epoch(self.schedule, draw.epoch)
+        self.global_examples = draw.total
         if self.averaged_over == 1:
             self.total_examples = float(len(draw.indices))
         else:
@@ -271,6 +272,8 @@ class Replica(WorkerModel):
         self._local_update = collect_gradients(self.params, self.sparse, update, self.sums_rows_in_order)
 
         self.local_weight = loss.weight
+        if self.ctx.facts.findings.weighting.kind == "labels" and self.averaged_over == self.data.num_local_batches:
+            self.example_share = len(self.data.indices) / draw.total
         self.report.losses = [loss.total]
         self.report.weights = [loss.weight]
         self.report.examples = draw.total

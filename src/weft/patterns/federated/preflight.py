@@ -10,6 +10,7 @@ from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.facts import Facts
 from weft.engine.feed.batches import count_examples
+from weft.engine.feed.host_counts import has_own_count
 from weft.engine.feed.validation_sets import first_set
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters
@@ -85,6 +86,8 @@ def learn(pattern: Federated, tried: TriedTask, facts: Facts) -> Facts:
         learned = replace(
             learned, why_not_vectorized="the loss is traced only once, but may change with the task's progress or state"
         )
+    elif facts.findings.weighting.is_uneven:
+        learned = replace(learned, why_not_vectorized="the task's loss is not the mean of per-example losses")
     elif wanted and not pattern.memory_option and not pattern.secure and pattern.privacy.level != "example":
         # Imported lazily, because it takes a second.
         from weft.patterns.federated.client.vectorized import why_not_vectorizable
@@ -112,7 +115,7 @@ def redacted(pattern: Federated, task: Task, facts: Facts) -> Facts:
     warnings = [
         with_page(UNEQUAL_WEIGHTS, "privacy") if text == about_loss else text for text in facts.findings.warnings
     ]
-    if pattern.privacy.level == "example" and type(task).num_examples is not Task.num_examples:
+    if pattern.privacy.level == "example" and has_own_count(task):
         warnings.append(with_page(IGNORED_WEIGHTS, "privacy"))
     facts = facts.with_findings(warnings=warnings).with_task(notes={})  # the notes are computed from the data
     # The exact sizes would reveal the length of the longest example in the trial batch.

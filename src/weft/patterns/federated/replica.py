@@ -220,6 +220,7 @@ class FederatedReplica(Replica):
             accumulate=self.pattern.step_options.accumulate,
             precision=self.passes.precision,
             seed=self.seed,
+            weigher=self.passes.weigher,
             least_examples=self.ctx.facts.findings.least_examples,
             check_writes=self.check_task_writes,
         )

@@ -42,7 +42,7 @@ class SplitPasses(ForwardBackward):
     def loss(self, batch: Any) -> Tensor:
         return cast(Tensor, full_tensor(self.task_loss(batch)))
 
-    def backward(self, loss: Tensor, scale: float, is_final: bool) -> None:
+    def backward(self, loss: Tensor, scale: Tensor | float, is_final: bool) -> None:
         with nested(axis.backward(is_final, self._has_examples) for axis in self.axes):
             super().backward(loss, scale, is_final)
 

@@ -411,6 +411,10 @@ class ParameterServerWorkload(Workload[ParameterServer]):
     def num_local_batches(self, workers: int) -> int:
         return self.pattern.num_shares or workers
 
+    @property
+    def trains_one_model(self) -> bool:
+        return not self.pattern.runs_ahead
+
     def whole_batch_flags(self, workers: int) -> list[str]:
         flags = super().whole_batch_flags(workers)
         if self.pattern.num_shares > 1:  # an elastic run sets it to max_workers

@@ -28,7 +28,7 @@ from weft.engine.step.global_batch.batch_norm import convert_batch_norms
 from weft.engine.task_setup import call_data
 from weft.engine.training.hook_access import warn_of_gradient
 from weft.engine.training.replica import Replica
-from weft.engine.update import SparseEntry, Update
+from weft.engine.update import SparseEntry, Update, multiply
 from weft.errors import Incompatible, TaskError
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.server_connection import ServerConnection
@@ -234,6 +234,8 @@ class WorkerReplica(Replica):
         self.step = batch
         update = self.gradients()
         self.report.data_s += reading_s
+        if self.exact_weight and update.weight:  # the servers expect a mean, also if the passes found other weights
+            multiply(update.tensors(), self.exact_weight / update.weight)
         return update
 
     def check_tables_unchanged(self) -> None:

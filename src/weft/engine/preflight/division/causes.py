@@ -1,12 +1,15 @@
-"""Explains a failed comparison. A warning names a cause only after testing it, and otherwise reports the values."""
+"""Explains a failed comparison. A finding names a cause only after testing it, and otherwise reports the values."""
 
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
+from typing import Any
 
 import numpy as np
 
 from weft.engine.feed.batches import has_rows
+from weft.engine.feed.host_counts import has_own_count
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.preflight.division.consequences import averaged_parts, dependence
 from weft.engine.preflight.division.examples import Division
@@ -14,12 +17,17 @@ from weft.engine.preflight.division.flat_gradients import FlatGradients
 from weft.engine.preflight.division.passes import Comparison, Passes
 from weft.engine.preflight.outcome import Cause, Failed
 from weft.engine.preflight.tried_task import TriedTask
+from weft.engine.side_effects import undoing
 from weft.utils.name_lists import summarize_names
 
 TOLERANCE = 0.01  # of a part's share in a mean
 EXACT_FIT = 1e-3  # the part of a gradient's error that other weights may leave unexplained
 FIT_TOLERANCE = 0.05  # the same for a loss that also compares examples
 SUM_GROWTH = 2.2  # the ratio of a loss's increases over two doublings of the batch; linear growth gives 2
+DEFINE_COUNT = (
+    "Return the count that the loss divides by from num_examples, as in: def num_examples(self, batch): return "
+    "batch['mask'].sum()."
+)
 DECLARE = "set loss_compares_examples = True on the task"
 
 
@@ -29,6 +37,9 @@ def of_loss(passes: Passes, division: Division, found: Comparison, rounding: flo
     if trial.loss_gathers or is_sum(found, rounding):
         return from_values(trial, found, rounding)
     with suppress(Exception):  # the difference stands, even if a test of its cause breaks
+        if failure := packed_texts(passes, division, rounding):
+            return failure
+    with suppress(Exception):
         if depends_on_padding(passes, division, found, rounding):
             return Failed(
                 f"{trial.name}.loss depends on the padding{dependence(trial)}. Mask the padding in the model and in "
@@ -107,6 +118,27 @@ def is_sum(found: Comparison, noise: float) -> bool:
     return abs(whole - first - second) <= noise < abs(found.error) and first * second > 0
 
 
+def packed_texts(passes: Passes, division: Division, rounding: float) -> Failed | None:
+    """Return a failure if a transformers model gets several texts in one row. With a cache, it ignores their bounds."""
+    trial = passes.trial
+    positions = [t for name, t in tensors_in(passes.pool.batch(division.whole)) if name.endswith("position_ids")]
+    configs = [getattr(module, "config", None) for module in trial.model.modules()]
+    cached: list[Any] = [config for config in configs if getattr(config, "use_cache", False) is True]
+    if not (cached and any(((each == 0).sum(-1) > 1).any() for each in positions)):
+        return None
+    with undoing([partial(setattr, config, "use_cache", True) for config in cached]):
+        for config in cached:
+            config.use_cache = False
+        is_cache = abs(passes.compare(division).error) <= rounding
+    if not is_cache:
+        return None
+    return Failed(
+        f"The texts that {trial.name} packs into one row attend to each other{dependence(trial)}. A transformers "
+        "model keeps them apart only without its cache, so call it with model(**batch, use_cache=False).",
+        Cause.PARTS,
+    )
+
+
 def depends_on_padding(passes: Passes, division: Division, found: Comparison, rounding: float) -> bool:
     """Return True if a part has another loss when it is cut from the whole batch, where it has another shape."""
     pool = passes.pool
@@ -154,16 +186,14 @@ def weight_ratio(one: float, other: float, mean: float) -> float:
 
 
 def summed(trial: TriedTask) -> Failed:
-    if trial.pattern.workload.forms_own_batches:
-        effect = "Weft treats it as a mean, so a client with larger batches counts too much"
-    else:
-        effect = (
-            f"Weft averages over the {averaged_parts(trial)}, so the gradient is smaller than in a single process by "
-            "a factor of their number"
-        )
+    """Describe a sum that the run would average, which it does only if it has been told how to weight the parts."""
+    remedy = "Return a mean (reduction='mean'), and adjust the learning rate."
+    if has_own_count(trial.task) and not trial.is_private:
+        remedy = "Divide it by the count that num_examples returns, or remove num_examples to train the sum."
     return Failed(
-        f"{trial.name}.loss is a sum over the examples, not their mean. {effect}. Return a mean (reduction='mean'), "
-        "and adjust the learning rate."
+        f"{trial.name}.loss is a sum over the examples, but Weft averages it over the {averaged_parts(trial)}. "
+        f"{remedy}",
+        Cause.SUM,
     )
 
 
@@ -171,18 +201,15 @@ def other_weights(trial: TriedTask, division: Division, found: Comparison, share
     declared = found.first.weight / (found.first.weight + found.second.weight)
     return Failed(
         f"{trial.name}.loss is a mean, but not over examples. {len(division.first)} of a batch's "
-        f"{len(division.whole)} examples make up {share:.1%} of its weight, but Weft weights them by num_examples, "
-        f"which gives them {declared:.1%}. Define num_examples(self, batch) to return the count that the loss averages "
-        "over (non-padding tokens, nodes, or the sum of weights)."
+        f"{len(division.whole)} examples make up {share:.1%} of its weight, but Weft would give them {declared:.1%}. "
+        f"{DEFINE_COUNT}"
     )
 
 
 def class_weights(trial: TriedTask) -> Failed:
     return Failed(
-        f"{trial.name}.loss has a class-weighted mean, which divides by the sum of the weights in a batch, but Weft "
-        f"weights {averaged_parts(trial)} by their number of examples. If that is the loss's only term, define "
-        "num_examples(self, batch) to return that sum (float(weight[targets].sum())). Otherwise, divide each term by "
-        "the number of examples (reduction='sum', then / len(targets)), or accept the difference, which DDP has too."
+        f"{trial.name}.loss has a class-weighted mean, which divides by the sum of the weights in a batch. Divide by "
+        "the number of examples instead (reduction='sum', then / len(targets))."
     )
 
 
@@ -211,9 +238,8 @@ def in_large_batch(trial: TriedTask, losses: str) -> Failed:
 
 def undefined(trial: TriedTask, size: int) -> Failed:
     return Failed(
-        f"{trial.name}.loss is finite for a small batch, but not for {size} of its examples{dependence(trial)}. Define "
-        "num_examples(self, batch) to return the count that the loss averages over, so that Weft skips a part that "
-        "has no targets.",
+        f"{trial.name}.loss is finite for a small batch, but not for {size} of its examples{dependence(trial)}. "
+        f"{DEFINE_COUNT}",
         Cause.PARTS,
     )
 

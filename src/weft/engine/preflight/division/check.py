@@ -1,4 +1,4 @@
-"""Checks that a batch's loss and gradient are the means of those of its parts, weighted by ``Task.num_examples``.
+"""Checks that a batch's loss and gradient are the means of those of its parts, with the given weights.
 
 Workers, micro-batches and clients all rely on this. A correct task costs three small passes. Only after a difference
 does the check rule out random numbers and rounding, and then look for the cause. ``whole_batch.py`` then compares the
@@ -15,6 +15,7 @@ from dataclasses import replace
 from functools import partial
 
 from weft.engine.checks.divided_loss import halving_sizes
+from weft.engine.feed.host_counts import has_own_count
 from weft.engine.model.parameters import hooked_parameter
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.model.rounding import rounding_allowance, rounding_tolerance
@@ -38,6 +39,7 @@ from weft.engine.preflight.outcome import (
     attempt,
     lacks_memory,
     shows_comparison,
+    shows_wrong_weights,
     worst_outcome,
 )
 from weft.engine.preflight.step_cost import LIGHT_BYTES
@@ -46,8 +48,8 @@ from weft.engine.side_effects import preserve_model_state
 from weft.engine.step_options import is_division_fitted, validation_batch_size
 from weft.engine.tolerances import base_tolerance
 from weft.machine.resource_limits import memory_left
-from weft.task import Task
 from weft.task_support.progress import read_fields
+from weft.utils.run_origin import LossWeighting
 
 MAX_EXAMPLES = 8  # in a batch
 MIN_EXAMPLES = 4  # in a batch that is likely to expose a mistake
@@ -69,18 +71,27 @@ class DivisionCheck:
     """Compares a few batches with their parts.
 
     Args:
+        weighting: Gives the parts their weights.
         limit: The most examples that the run trains on at once.
         chooses_sizes: Whether Weft may choose other sizes for the parts of a batch.
         whole_size: The size of a real batch whose loss is compared too, or 0.
     """
 
-    def __init__(self, trial: TriedTask, pool: ExamplePool, limit: int, chooses_sizes: bool, whole_size: int) -> None:
+    def __init__(
+        self,
+        trial: TriedTask,
+        pool: ExamplePool,
+        weighting: LossWeighting,
+        limit: int,
+        chooses_sizes: bool,
+        whole_size: int,
+    ) -> None:
         self.has_fixed_parts = bool(trial.batches.data.sampled) and not (
             chooses_sizes or pool.lengths or pool.is_sliced
         )
         self.trial = trial
         self.pool = pool
-        self.passes = Passes(trial, pool)
+        self.passes = Passes(trial, pool, weighting)
         self.whole = WholeBatchCheck(self.passes, whole_size, limit)
         self.limit = MAX_EXAMPLES if pool.tokens else limit  # the pool counts the tokens
         self.size = max(2, min(self.limit, MAX_EXAMPLES))
@@ -160,11 +171,11 @@ class DivisionCheck:
             self.passes.in_eval_mode = set(self.trial.model.modules())
             exact = self._check_divisions(measures_noise=False)
             self.passes.in_eval_mode = in_eval_mode
-            if isinstance(exact, Failed) and (exact.cause is Cause.OTHER or self.pool.lengths):
+            if isinstance(exact, Failed) and (shows_wrong_weights(exact) or self.pool.lengths):
                 return exact
         elif outcome == PASSED and self.passes.skipping and not self.trial.is_private:
             return self._check_skipped_code()
-        elif isinstance(outcome, Failed) and outcome.cause is not Cause.OTHER and self._own_parts_agree():
+        elif isinstance(outcome, Failed) and not shows_wrong_weights(outcome) and self._own_parts_agree():
             return Inconclusive("the run's parts of one batch agree with it, but smaller parts do not")
         return outcome
 
@@ -216,8 +227,8 @@ class DivisionCheck:
         passes = self.passes
         passes.upcasts = False
         found = passes.compare(division, backward)
-        if passes.operations.has_class_weights and type(trial.task).num_examples is Task.num_examples:
-            if not (trial.loss_gathers or trial.declares_comparison):  # such a loss may have other terms too
+        if trial.is_private and not has_own_count(trial.task) and not trial.declares_comparison:
+            if any(each.has_class_weights for each in trial.step.weightings):  # a small batch may not show them
                 return causes.class_weights(trial)
         if not math.isfinite(found.error) or not found.shares:
             return self._judge_undefined(division, found)
@@ -259,7 +270,7 @@ class DivisionCheck:
                 if abs(mean.error) > CRITICAL_T[count] * standard_error:
                     from_sum = (each.whole.loss - each.first.loss - each.second.loss for each in samples)
                     noise = 4 * statistics.stdev(from_sum) / math.sqrt(count)
-                    return causes.from_values(self.trial, mean, noise)
+                    return causes.from_values(self.trial, mean, max(noise, GROSS * mean.scale))
         return RANDOM_LOSS
 
     def _judge_loss(self, division: Division, found: Comparison) -> Outcome:

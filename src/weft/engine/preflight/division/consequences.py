@@ -7,6 +7,7 @@ from weft.engine.preflight.request import RequestedRun
 from weft.engine.preflight.tried_task import TriedTask
 
 UNDIVIDED_PIPELINE = "The pipeline does not divide batches into micro-batches, so its stages wait for each other."
+CONFIRM_UNDIVIDED = "To confirm that, use -o microbatches=1."
 
 
 def dividers(trial: TriedTask, is_coupled: bool) -> list[str]:
@@ -52,8 +53,8 @@ def whole_batch_remedy(trial: TriedTask, may_gather: bool) -> str:
     return f"{remedy}."
 
 
-def describe_declared(trial: TriedTask) -> str:
-    """Return the plan's note for a task that sets ``loss_compares_examples``."""
+def describe_declared(trial: TriedTask, subject: str) -> str:
+    """Return the plan's note about a loss, or a term of it, that compares examples on purpose."""
     parts = dividers(trial, is_coupled=True)
     if "micro-batches" in parts:
         compared = "each micro-batch"
@@ -64,7 +65,7 @@ def describe_declared(trial: TriedTask) -> str:
         compared = "one client's batch"
     else:
         compared = f"the whole batch of {trial.config.batch:,}"
-    return f"{trial.name}.loss compares the examples of {compared}{dependence(trial)}."
+    return f"{subject} compares the examples of {compared}{dependence(trial)}."
 
 
 def has_idle_stages(run: RequestedRun) -> bool:

@@ -22,7 +22,7 @@ class FlatGradients(NamedTuple):
     first: Tensor
     second: Tensor
     whole: Tensor
-    mean: Tensor  # with the weights of ``Task.num_examples``
+    mean: Tensor  # with the weights that are being checked
 
     @classmethod
     def of(cls, found: Comparison, without: Collection[str] = ()) -> FlatGradients:

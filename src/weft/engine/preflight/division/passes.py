@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Sequence
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -24,6 +25,8 @@ from weft.engine.preflight.mixed_precision import Float32Forward, is_half
 from weft.engine.preflight.probes.global_batch import GatherCalls
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.step.global_batch.gather import gathering
+from weft.engine.step.loss_weigher import LossWeigher
+from weft.utils.run_origin import LossWeighting
 
 Gradient = dict[str, Tensor]  # the sketch of each trainable parameter's gradient
 
@@ -37,8 +40,8 @@ KNOWN_LAYERS = (nn.modules.batchnorm._NormBase, nn.modules.dropout._DropoutNd)
 class Result(NamedTuple):
     """The result of one pass."""
 
-    loss: float
-    weight: float  # according to ``Task.num_examples``
+    loss: float  # a mean, also if the task returns a sum
+    weight: float
     gradient: Gradient  # empty after a forward pass
     gathered: list[Tensor]  # the arguments of ``weft.gather``
 
@@ -78,7 +81,6 @@ class Comparison(NamedTuple):
 class Operations(TorchFunctionMode):
     """A mode that records a few properties of the operations in a loss."""
 
-    has_class_weights = False  # torch divides such a mean by the total weight of its targets
     has_half_precision = False
     normalizes = False  # with a function that may reject a single example
     computes_gradients = False
@@ -87,10 +89,6 @@ class Operations(TorchFunctionMode):
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
         self.count += 1
-        if func in (F.cross_entropy, F.nll_loss) and kwargs.get("reduction", "mean") == "mean":
-            weight = kwargs.get("weight")
-            by_number = not args[1].is_floating_point()  # with probability targets, torch averages over examples
-            self.has_class_weights |= weight is not None and by_number and bool((weight != weight[0]).any())
         self.normalizes |= func in (F.batch_norm, F.group_norm)
         self.computes_gradients |= func in (torch.autograd.grad, torch.autograd.backward, Tensor.backward)
         result = func(*args, **kwargs)
@@ -108,11 +106,14 @@ class Passes:
         keeps_random_layers: Whether no further modules leave training mode.
         upcasts: Whether forward passes compute 16-bit operations in float32.
         offloads: Whether a GPU's activations wait for the backward pass in main memory.
+        corrections: The distinct factors by which ``weighting`` has changed the weights of the passes.
     """
 
-    def __init__(self, trial: TriedTask, pool: ExamplePool) -> None:
+    def __init__(self, trial: TriedTask, pool: ExamplePool, weighting: LossWeighting) -> None:
         self.trial = trial
         self.pool = pool
+        self.weigher = LossWeigher(trial.task, weighting)
+        self.corrections: set[float] = set()
         self.in_eval_mode: set[nn.Module] = {m for m in trial.model.modules() if isinstance(m, KNOWN_LAYERS)}
         self.sampling: set[nn.Module | None] = set()
         self.upcasts = False
@@ -179,8 +180,12 @@ class Passes:
                 self.operations,
                 RouterFinder(trial.model) as finder,
             ):
-                loss = trial_pass(trial.task, trial.model, batch, undo=False)
+                forward = partial(trial_pass, trial.task, trial.model, batch, undo=False)
+                loss, correction = self.weigher.run(forward, batch)
             self.routers |= finder.names
+            self.corrections.add(float(correction.weight))
+            weight *= float(correction.weight)
+            loss = loss * correction.loss
             gradient = {}
             if backward:
                 if loss.requires_grad and weight:

@@ -66,11 +66,12 @@ class WholeBatchCheck:
             return Partial(describe_partial(self.examples, self.size))
         return outcome
 
-    def facts(self) -> DivisionFacts:
+    def facts(self, compared: int) -> DivisionFacts:
+        """Describe the largest comparison so far. ``compared`` is the size of a small batch."""
         passes = self.passes
         layers = {type(module).__qualname__ for module in passes.in_eval_mode if not isinstance(module, KNOWN_LAYERS)}
         return DivisionFacts(
-            examples=self.examples,
+            examples=self.examples or compared,
             random_layers=sorted(layers),
             dtype="bfloat16" if passes.operations.has_half_precision else "float32",
             computes_gradients=passes.operations.computes_gradients,
@@ -96,7 +97,7 @@ class WholeBatchCheck:
             return RANDOM_COLLATE
 
         dtype = "bfloat16" if passes.operations.has_half_precision and not passes.upcasts else "float32"
-        comparison = LossComparison(task, batches, lambda batch, _: passes.run_batch(batch).loss, dtype)
+        comparison = LossComparison(task, batches, lambda batch, _: passes.run_batch(batch)[:2], dtype)
         error = comparison.confirmed_error()
         if isinstance(error, str):
             return RANDOM_LOSS if error == RANDOM else Inconclusive(error)

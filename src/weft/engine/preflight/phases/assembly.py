@@ -160,13 +160,14 @@ def findings_of(
     fallback = fallback_warning(trial.config, DeviceChoice(workspace.worker_device, workspace.why_device))
     return Findings(
         warnings=[*filter(None, [fallback]), *training.warnings, *division.warnings],
-        about_data=[*trial.batches.data.notes, *division.notes, *validation_notes(trial.config, division)],
+        about_data=[*trial.batches.data.notes, *probes.notes, *validation_notes(trial.config, division)],
         unsaved=" ".join(filter(None, dict.fromkeys(unsaved))),
         unchecked=dict(probes.unchecked or {}),
         is_divisible=probes.is_divisible,
         division=probes.division,
-        about_loss=division.about_loss,
-        warns_of_loss=division.warns_of_loss,
+        weighting=probes.weighting,
+        about_loss=probes.about_loss,
+        warns_of_loss=probes.warns_of_loss,
         couples_examples=probes.couples_examples or (trial.global_batch.gathers and trial.num_local_batches == 1),
         needs_fixed_validation=division.needs_fixed_validation,
         least_examples=division.min_batch,

@@ -2,21 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from functools import partial
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import torch
+from msgspec.structs import replace
 
-from weft.engine.checks.trial_pass import passes_for
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.preflight.division import consequences
-from weft.engine.preflight.outcome import Cause, Failed, agrees, attempt, finding_of, shows_comparison, shows_coupling
-from weft.engine.preflight.phases.checks import WORKER_CHECKS, CheckRunner, DividedBatch
+from weft.engine.preflight.division.weighting import describe_weighting, is_summed
+from weft.engine.preflight.outcome import (
+    Cause,
+    Failed,
+    agrees,
+    shows_comparison,
+    shows_coupling,
+    shows_wrong_weights,
+)
+from weft.engine.preflight.phases.checks import WORKER_CHECKS, CheckRunner, DividedBatch, division_error
 from weft.engine.preflight.probes.batch_norm import min_batch_size
 from weft.engine.preflight.tried_task import TriedTask
 from weft.task_support.progress import read_fields
-from weft.utils.manual_pages import with_page
+from weft.utils.manual_pages import first_sentences, with_page
 from weft.utils.run_origin import ProbeResults, Sample
 from weft.verification import Check, check_warning
 from weft.version import __version__
@@ -26,122 +32,130 @@ class DivisionFindings(NamedTuple):
     """The results of the probes, and what they mean for this run."""
 
     probes: ProbeResults
-    about_loss: str  # the finding about the loss, with the remedy for this run
-    warns_of_loss: bool  # the warnings include it, it may be shown, and the run divides its batches
     min_batch: int
     warnings: list[str]
     needs_fixed_validation: bool | None = None
-    notes: Sequence[str] = ()  # for the plan
 
 
-NOT_PROBED = DivisionFindings(ProbeResults(key=""), about_loss="", warns_of_loss=False, min_batch=1, warnings=[])
+NOT_PROBED = DivisionFindings(ProbeResults(key=""), min_batch=1, warnings=[])
 
 
 def check_batch_division(
     trial: TriedTask, runner: CheckRunner, recorded: ProbeResults | None, samples: list[Sample], min_batch: int
 ) -> DivisionFindings:
-    """Run the checks, or reuse the ``recorded`` results. ``min_batch`` is 0 unless it is already known."""
+    """Run the checks, or reuse the ``recorded`` results. ``min_batch`` is 0 unless it is already known.
+
+    Raises:
+        Incompatible: If the run would not train the task's function, and the task does not accept that.
+    """
     torch.set_num_threads(trial.threads.untimed)
     key = "" if trial.is_private else results_key(trial, runner, samples)
     probes = recorded
     if not key or probes is None or probes.key != key or probes.unchecked is None:
         probes = run_probes(trial, runner, key)
-    is_fixed = needs_fixed_validation(trial, runner, probes)
     torch.set_num_threads(trial.threads.timed)
 
-    is_divided = bool(consequences.dividers(trial, bool(probes.couples_examples)))
-    warning = loss_warning(trial, probes, is_divided) if runner.is_thorough else ""
-    warnings = [check_warning(warning)] if warning else []
-    notes: list[str] = []
-    if probes.couples_examples and not trial.is_grouped:
-        notes += coupling_notes(trial, has_warning=bool(warning))
-        warnings += slowdown_warnings(trial) if runner.is_thorough else []
-    warnings += probes.warnings
+    warnings = list(probes.warnings)
     min_batch = min_batch or probes.least_examples
     if min_batch > 1:
         warnings += batch_norm_warnings(trial, min_batch)
-
-    about_loss = probes.about_loss
-    if trial.declares_comparison:
-        about_loss = about_loss or consequences.describe_declared(trial)
-    is_consulted = trial.pattern.workload.forms_own_batches or consequences.has_idle_stages(trial)
-    if probes.couples_examples and not (is_divided or is_consulted):
-        about_loss = ""  # it affects neither this run nor Weft's choices for it
-    warns_of_loss = bool(warning) and is_divided and not trial.is_private  # it would quote the data
-    return DivisionFindings(probes, about_loss, warns_of_loss, min_batch, warnings, is_fixed, notes)
-
-
-def loss_warning(trial: TriedTask, probes: ProbeResults, is_divided: bool) -> str:
-    """Return the finding about the loss if it affects this run, and otherwise ""."""
-    weights_clients = trial.pattern.workload.forms_own_batches and not probes.couples_examples
-    return probes.about_loss if is_divided or weights_clients else ""
-
-
-def coupling_notes(trial: TriedTask, has_warning: bool) -> list[str]:
-    """Return what the plan says about a coupled loss, unless a warning says it."""
-    if trial.declares_comparison:
-        idle = [consequences.UNDIVIDED_PIPELINE] if consequences.has_idle_stages(trial) else []
-        return [consequences.describe_declared(trial), *idle]
-    if trial.pattern.workload.forms_own_batches and not has_warning:
-        return [f"{trial.name}.loss depends on which examples are together in a client's batch."]
-    return []
-
-
-def slowdown_warnings(trial: TriedTask) -> list[str]:
-    """Return a warning for each speedup that a coupled loss rules out."""
-    warnings = []
-    if consequences.has_idle_stages(trial) and not trial.declares_comparison:
-        text = (
-            f"{trial.name}.loss depends on which examples are together in a batch. {consequences.UNDIVIDED_PIPELINE} "
-            "Confirm this with -o microbatches=1, or choose a higher number, which is faster but changes the loss."
-        )
-        warnings.append(with_page(text, "pipeline"))
-    if trial.config.balance == "auto":
-        text = "--balance auto keeps the local batches equal, because a smaller one would change the loss."
-        warnings.append(with_page(text, "allreduce"))
-    return warnings
+    is_fixed = trial.config.fixes_validation_batches
+    return DivisionFindings(
+        probes, min_batch, warnings, probes.needs_fixed_validation if is_fixed is None else is_fixed
+    )
 
 
 def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
     runner.run(trial, [DividedBatch()])
     outcome = runner.outcomes.get(Check.DIVIDED_BATCH)
-    is_mistake = isinstance(outcome, Failed) and not shows_comparison(outcome)
-    if trial.declares_comparison and not is_mistake:
+    is_intended = trial.declares_comparison or runner.has_router_loss
+    is_coupled = is_intended or shows_coupling(outcome)
+
+    # A run that divides no batch is probed only for its validation, whose scores must not depend on the workers.
+    is_mistake = isinstance(outcome, Failed) and not (trial.declares_comparison and shows_comparison(outcome))
+    if not runner.is_split or (is_intended and not is_mistake):
         runner.outcomes.pop(Check.DIVIDED_BATCH, None)
         outcome = None
-    about_loss = finding_of(outcome)
-    if isinstance(outcome, Failed) and shows_coupling(outcome) and not trial.is_grouped:
-        remedy = consequences.whole_batch_remedy(trial, may_gather=outcome.cause is Cause.COUPLING)
-        about_loss = f"{about_loss} {remedy}".rstrip()
-    warnings = runner.run(trial, WORKER_CHECKS)
-    return ProbeResults(
+    results = ProbeResults(
         key=key,
-        about_loss=about_loss,
-        couples_examples=shows_coupling(outcome) or trial.declares_comparison,
+        couples_examples=is_intended or isinstance(outcome, Failed),
         is_divisible=agrees(outcome),
-        division=runner.division,
+        division=None if outcome is None else runner.division,
+        weighting=runner.weighting,
+        needs_fixed_validation=is_coupled and bool(trial.batches.validation) and not trial.global_batch.gathers,
+    )
+    if isinstance(outcome, Failed):
+        results = with_difference(trial, results, outcome)
+    elif is_intended:
+        results = with_intended_comparison(trial, results)
+
+    warnings = list(results.warnings) if runner.is_thorough else []
+    if results.couples_examples and trial.config.balance == "auto" and runner.is_thorough and not trial.is_grouped:
+        text = "--balance auto keeps the local batches equal, because a smaller one would change the loss."
+        warnings.append(with_page(text, "allreduce"))
+    warnings += runner.run(trial, WORKER_CHECKS)
+    return replace(
+        results,
         unchecked=runner.unchecked(),
         warnings=warnings,
+        notes=[*(describe_weighting(trial, runner.weighting) if runner.is_split else []), *results.notes],
         least_examples=min_batch_size(trial.task, trial.model, trial.load) if runner.may_normalize else 1,
     )
 
 
-def needs_fixed_validation(trial: TriedTask, runner: CheckRunner, probes: ProbeResults) -> bool:
-    """Return True if the run's validation batches must not depend on its workers, because the loss compares examples.
+def with_intended_comparison(trial: TriedTask, results: ProbeResults) -> ProbeResults:
+    subject = f"{trial.name}.loss" if trial.declares_comparison else "The routers' auxiliary loss"
+    note = consequences.describe_declared(trial, subject)
+    is_idle = consequences.has_idle_stages(trial)
+    is_relevant = is_idle or consequences.dividers(trial, is_coupled=True) or trial.pattern.workload.forms_own_batches
+    notes = [note, consequences.UNDIVIDED_PIPELINE] if is_idle else [note]
+    return replace(results, about_loss=note if is_relevant else "", notes=[] if trial.is_grouped else notes)
 
-    A run that divides no batch is probed too, so that its scores can be compared with those of more workers.
-    """
-    if trial.config.fixes_validation_batches is not None:
-        return trial.config.fixes_validation_batches
-    if trial.global_batch.gathers or not trial.batches.validation:
-        return False
-    if trial.declares_comparison:
-        return True
-    check = DividedBatch()
-    if check.applies(trial, runner):
-        return bool(probes.couples_examples)
-    with passes_for(check.name):
-        return shows_coupling(attempt(partial(check.run, trial, runner), trial.is_private))
+
+def with_difference(trial: TriedTask, results: ProbeResults, failure: Failed) -> ProbeResults:
+    """Stop the run, or add the warning or the note about a batch whose loss differs from that of its parts."""
+    finding = failure.finding
+    if shows_coupling(failure) and not trial.is_grouped:
+        remedy = consequences.whole_batch_remedy(trial, may_gather=failure.cause is Cause.COUPLING)
+        finding = f"{finding} {remedy}".rstrip()
+    results = replace(results, about_loss=finding)
+
+    response = response_to(trial, failure)
+    if response == "stop":
+        raise division_error(trial, finding)
+    if response == "warn":
+        is_divided = bool(consequences.dividers(trial, is_coupled=True))
+        may_show = is_divided and not trial.is_private  # it would quote the data
+        return replace(results, warnings=[check_warning(finding)], warns_of_loss=may_show)
+    if response == "undivide":
+        text = f"{finding} {consequences.UNDIVIDED_PIPELINE} {consequences.CONFIRM_UNDIVIDED}"
+        return replace(results, warnings=[with_page(text, "pipeline")])
+    if trial.is_private:
+        return replace(
+            results, notes=[f"{trial.name}.loss depends on which examples are together in a client's batch."]
+        )
+    idle = [consequences.UNDIVIDED_PIPELINE] if consequences.has_idle_stages(trial) else []
+    return replace(results, notes=[first_sentences(finding, 1), *idle])
+
+
+def response_to(trial: TriedTask, failure: Failed) -> Literal["stop", "warn", "undivide", "note"]:
+    """Decide what a confirmed difference between a batch and its parts means for this run."""
+    parts = consequences.dividers(trial, is_coupled=True)
+    if trial.is_private:  # its privacy level decides whether it can train such a loss
+        return "warn" if parts or shows_wrong_weights(failure) else "note"
+    if trial.accepts_division or (is_summed(failure) and trial.config.reduction == "mean"):
+        return "note"
+    if trial.is_grouped:  # the probe of the grouping rejects the task
+        return "note"
+    if trial.pattern.workload.trains_one_model:
+        return "stop" if parts else "undivide" if consequences.has_idle_stages(trial) else "note"
+
+    # Each worker or client trains a model on its own batches, so only its micro-batches can change its loss.
+    if shows_comparison(failure):
+        return "note"
+    if "micro-batches" in parts:
+        return "stop"
+    return "warn" if shows_wrong_weights(failure) else "note"  # they decide how much each model counts
 
 
 def results_key(trial: TriedTask, runner: CheckRunner, samples: list[Sample]) -> str:
@@ -156,6 +170,7 @@ def results_key(trial: TriedTask, runner: CheckRunner, samples: list[Sample]) ->
     data = [trial.batches.data.num_train, trial.batches.data.num_test, samples]
     layout = [trial.config.pattern, trial.num_local_batches, runner.is_split, runner.chooses_sizes, runner.limit]
     layout += [runner.whole_size, consequences.dividers(trial, is_coupled=False), consequences.dependence(trial)]
+    layout += [trial.config.reduction, trial.config.balance, trial.pattern.workload.trains_one_model]
     if read_fields(trial.task):
         task.append(trial.timeline.total_steps)
     return fingerprint(

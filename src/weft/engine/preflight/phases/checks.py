@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 
+from msgspec.structs import replace
 from torch import nn
 
 from weft.engine.checks.divided_loss import within_free_memory
@@ -20,6 +21,8 @@ from weft.engine.preflight import step_cost
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.division.check import MIN_EXAMPLES, ZERO_LOSS, DivisionCheck
 from weft.engine.preflight.division.examples import ExamplePool
+from weft.engine.preflight.division.router_losses import without_router_losses
+from weft.engine.preflight.division.weighting import Checked, find_weighting
 from weft.engine.preflight.model import probe_state_loading
 from weft.engine.preflight.outcome import (
     PASSED,
@@ -40,9 +43,11 @@ from weft.engine.preflight.trial_batches import MAX_PROBE, spread_indices
 from weft.engine.preflight.trial_step import probe_repeated_writes
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.step_options import is_division_fitted, validation_batch_size
+from weft.errors import Incompatible
 from weft.utils.manual_pages import with_page
-from weft.utils.run_origin import DivisionFacts
+from weft.utils.run_origin import DivisionFacts, LossWeighting
 from weft.utils.start_timeline import mark_start
+from weft.verification import ACCEPT_DIVISION
 from weft.verification import Check as Name
 
 METRIC_EXAMPLES = 16  # on which the metrics of a large model are compared
@@ -58,6 +63,10 @@ class Check(ABC):
         """Return True if this run needs the answer."""
         return True
 
+    def stops(self, trial: TriedTask) -> bool:
+        """Return True if a certain failure means that the run would not train what the task describes."""
+        return False
+
     @abstractmethod
     def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         """Probe the task."""
@@ -71,12 +80,14 @@ class CheckRunner:
         new_model: Builds another model like the tried one.
         asking_at_build: The packages that ask whether torch.distributed is initialized while the model is built.
         asking_in_training: Those that ask during the trial step.
-        is_thorough: Whether to run the slow checks that only lead to warnings.
+        is_thorough: Whether to run the slow checks that do not affect the plan.
         limit: The most examples that may be trained on at once.
         is_split: Whether the run computes the loss on parts of a batch, or on clients, which are weighted likewise.
         chooses_sizes: Whether Weft, and not the user, chooses the sizes of those parts.
         whole_size: The size of the real batch that is compared with its parts, or 0.
         division: What the workers need to repeat that comparison, if they can.
+        weighting: How the parts' losses add up.
+        has_router_loss: Whether that comparison has left out the auxiliary loss of a transformers model's routers.
         may_normalize: Whether the loss may have a normalization that rejects a single example.
     """
 
@@ -99,13 +110,19 @@ class CheckRunner:
         self.chooses_sizes |= is_division_fitted(config)
         self.whole_size = whole_batch_size(trial, self.chooses_sizes or trial.is_grouped)
         self.division: DivisionFacts | None = None
+        self.weighting = LossWeighting()
+        self.has_router_loss = False
         self.may_normalize = True
         # The privacy guarantee relies on the checks, so a small batch or an earlier run does not weaken them.
         self.is_thorough = trial.is_private or not is_checked
         self.limit = MAX_PROBE if trial.is_private else trial.microbatch
 
     def run(self, trial: TriedTask, checks: Iterable[Check]) -> list[str]:
-        """Run the ``checks`` that apply, in order. Record their outcomes, and return their findings."""
+        """Run the ``checks`` that apply, in order. Record their outcomes, and return their warnings.
+
+        Raises:
+            Incompatible: If a check shows that dividing a batch changes the result, and the task does not accept that.
+        """
         findings = []
         for check in checks:
             if check.applies(trial, self):
@@ -113,8 +130,12 @@ class CheckRunner:
                 with passes_for(check.name):
                     outcome = attempt(partial(check.run, trial, self), trial.is_private)
                 self.outcomes[check.name] = outcome
-                if isinstance(outcome, Failed):
+                if not isinstance(outcome, Failed):
+                    continue
+                if not (outcome.is_certain and check.stops(trial)) or trial.is_private:
                     findings.append(with_page(outcome.finding, check.page))
+                elif not trial.accepts_division:
+                    raise division_error(trial, outcome.finding, check.page)
         return findings
 
     def unchecked(self) -> dict[str, str]:
@@ -124,6 +145,11 @@ class CheckRunner:
     def saving_memory(self) -> AbstractContextManager[None]:
         """Return a context for forward passes of a few examples, which may be more than a micro-batch."""
         return discarding_activations() if self.limit < MIN_EXAMPLES else nullcontext()
+
+
+def division_error(trial: TriedTask, finding: str, page: str = "verification") -> Incompatible:
+    is_own_choice = is_division_fitted(trial.config)  # which Weft undoes, whatever the task declares
+    return Incompatible(with_page(finding if is_own_choice else f"{finding} {ACCEPT_DIVISION}", page))
 
 
 def whole_batch_size(trial: TriedTask, is_chosen_by_weft: bool) -> int:
@@ -144,15 +170,14 @@ def is_cheap(trial: TriedTask, examples: int) -> bool:
 
 
 class DividedBatch(Check):
-    """A batch's loss and gradient are the weighted means of those of its parts."""
+    """A batch's loss and gradient are the weighted means of those of its parts. The check also finds the weights."""
 
     name = Name.DIVIDED_BATCH
 
     def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         if trial.loss_gathers:
-            return runner.is_thorough and trial.num_local_batches > 1
-        is_relied_on = runner.chooses_sizes or trial.is_grouped or trial.config.auto is not None
-        return runner.is_split and (runner.is_thorough or is_relied_on)
+            return trial.num_local_batches > 1
+        return runner.is_split or bool(trial.batches.validation)  # which is always computed in parts
 
     def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         if trial.is_private and trial.loader.is_random():
@@ -165,18 +190,31 @@ class DividedBatch(Check):
         sources = [trial.batches.data]
         if len(trial.batches.data.sampled) > 1:  # in a sampler's first batch, all examples may have the maximum length
             sources.append(trial.batches.data._replace(sampled=trial.batches.data.sampled[-1:]))
+        pools = [ExamplePool(trial, data) for data in sources]
+        with (
+            within_free_memory(trial.config, trial.loader.place.device.type),
+            without_router_losses([] if trial.is_private else trial.model.modules()) as router_losses,
+        ):
+            runner.weighting, outcome = find_weighting(trial, partial(self._check, trial, runner, pools))
+        runner.has_router_loss = bool(router_losses)
+        return outcome
+
+    def _check(
+        self, trial: TriedTask, runner: CheckRunner, pools: list[ExamplePool], weighting: LossWeighting
+    ) -> Checked:
         checks = [
-            DivisionCheck(trial, ExamplePool(trial, data), runner.limit, runner.chooses_sizes, whole_size)
-            for data, whole_size in zip(sources, (runner.whole_size, 0), strict=False)
+            DivisionCheck(trial, pool, weighting, runner.limit, runner.chooses_sizes, whole_size)
+            for pool, whole_size in zip(pools, (runner.whole_size, 0), strict=False)
         ]
         checks[-1].passes.share_random_layers(checks[0].passes)
-        with within_free_memory(trial.config, trial.loader.place.device.type):
-            outcome = worst_outcome(check.run() for check in checks)
+        outcome = worst_outcome(check.run() for check in checks)
 
         runner.may_normalize = not agrees(outcome) or any(check.passes.operations.normalizes for check in checks)
-        if runner.whole_size and (agrees(outcome) or outcome == ZERO_LOSS):
-            runner.division = checks[0].whole.facts()
-        return outcome
+        is_repeatable = agrees(outcome) or outcome == ZERO_LOSS
+        runner.division = checks[0].whole.facts(compared=checks[0].size) if is_repeatable else None
+        if len({factor for check in checks for factor in check.passes.corrections}) > 1:
+            weighting = replace(weighting, is_uneven=True)
+        return Checked(weighting, outcome)
 
 
 class MetricSums(Check):
@@ -184,6 +222,9 @@ class MetricSums(Check):
 
     name = Name.METRIC_SUMS
     page = "metrics"
+
+    def stops(self, trial: TriedTask) -> bool:
+        return trial.num_local_batches > 1
 
     def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         return runner.is_thorough and not trial.is_single and not trial.global_batch.gathers
@@ -200,6 +241,9 @@ class BatchState(Check):
 
     name = Name.BATCH_STATE
 
+    def stops(self, trial: TriedTask) -> bool:
+        return trial.pattern.workload.trains_one_model
+
     def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         return trial.num_local_batches > 1 and not trial.loss_gathers
 
@@ -214,6 +258,9 @@ class BufferAveraging(Check):
     """The mean of the workers' buffers is the buffer of a single process."""
 
     name = Name.BUFFER_AVERAGING
+
+    def stops(self, trial: TriedTask) -> bool:
+        return True
 
     def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         buffers = trial.written_buffers
@@ -235,6 +282,9 @@ class MicrobatchBuffers(Check):
     """No buffer depends on the number of micro-batches."""
 
     name = Name.MICROBATCH_BUFFERS
+
+    def stops(self, trial: TriedTask) -> bool:
+        return trial.pattern.workload.trains_one_model
 
     def run(self, trial: TriedTask, runner: CheckRunner) -> Outcome:
         with runner.saving_memory():
@@ -261,6 +311,9 @@ class ParameterWrites(Check):
     """What the loss writes to a parameter is the same on all workers."""
 
     name = Name.PARAMETER_WRITES
+
+    def stops(self, trial: TriedTask) -> bool:
+        return trial.pattern.workload.trains_one_model
 
     def applies(self, trial: TriedTask, runner: CheckRunner) -> bool:
         if not trial.step.side_effects.changes_parameter or trial.num_local_batches == 1:

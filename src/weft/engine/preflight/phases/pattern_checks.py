@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import dataclasses
 import importlib
+from functools import partial
 
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from weft.engine.checks.trial_pass import passes_for
 from weft.engine.facts import Facts
+from weft.engine.preflight.division.consequences import CONFIRM_UNDIVIDED, UNDIVIDED_PIPELINE, has_idle_stages
 from weft.engine.preflight.optimizer import monitored_metric
-from weft.engine.preflight.phases.checks import MICROBATCH_CHECKS, CheckRunner
+from weft.engine.preflight.outcome import Failed, attempt, finding_of
+from weft.engine.preflight.phases.checks import MICROBATCH_CHECKS, CheckRunner, MicrobatchBuffers
 from weft.engine.preflight.step_cost import is_light
 from weft.engine.preflight.tried_task import TriedTask
 from weft.engine.step_options import is_division_fitted
@@ -31,14 +34,29 @@ def for_measurements(trial: TriedTask, facts: Facts) -> TriedTask:
 def check_pattern(trial: TriedTask, runner: CheckRunner, facts: Facts) -> Facts:
     """Run the pattern's own preflight and checks, and add their findings to ``facts``."""
     pattern = trial.pattern
+    if has_idle_stages(trial) and not (facts.findings.couples_examples or trial.accepts_division):
+        facts = without_harmful_microbatches(trial, runner, facts)
     if pattern.preflight:
         with passes_for("pattern"):
             facts = importlib.import_module(pattern.preflight).learn(pattern, trial, facts)
     if pattern.workload.has_microbatches(facts):
-        findings = runner.run(trial, MICROBATCH_CHECKS)
-        facts = facts.with_warnings(*findings).with_findings(about_microbatches=" ".join(findings))
+        facts = facts.with_warnings(*runner.run(trial, MICROBATCH_CHECKS))
+        findings = (finding_of(runner.outcomes.get(check.name)) for check in MICROBATCH_CHECKS)
+        facts = facts.with_findings(about_microbatches=" ".join(filter(None, findings)))
     pattern.check(facts, trial.config)
     return facts
+
+
+def without_harmful_microbatches(trial: TriedTask, runner: CheckRunner, facts: Facts) -> Facts:
+    """Keep a pipeline from choosing micro-batches that would change a buffer."""
+    check = MicrobatchBuffers()
+    with passes_for(check.name):
+        outcome = attempt(partial(check.run, trial, runner), trial.is_private)
+    if not (isinstance(outcome, Failed) and outcome.is_certain):
+        return facts
+    text = f"{outcome.finding} {UNDIVIDED_PIPELINE} {CONFIRM_UNDIVIDED}"
+    facts = facts.with_findings(couples_examples=True, about_microbatches=outcome.finding)
+    return facts.with_warnings(with_page(text, "pipeline"))
 
 
 def check_schedule_metric(trial: TriedTask, facts: Facts) -> Facts:

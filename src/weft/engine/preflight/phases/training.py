@@ -32,7 +32,7 @@ from weft.engine.preflight.task_hooks import try_after_update
 from weft.engine.preflight.trial_batches import BatchLimits, TrialBatches, probe_source
 from weft.engine.preflight.trial_evaluation import TrialEvaluation, check_picture
 from weft.engine.preflight.trial_optimizer import TrialOptimizer
-from weft.engine.preflight.trial_step import StepFindings, TrialStep
+from weft.engine.preflight.trial_step import StepFindings, TrialStep, Unlabeled
 from weft.engine.preflight.tried_task import EvaluationFindings, Threads, TriedTask
 from weft.engine.step.global_batch.gather import gathering
 from weft.engine.step_options import is_division_fitted, validation_batch_size
@@ -204,6 +204,10 @@ def try_step(
                 other_batch = partial(batches.of_size, examples, from_end=True) if is_split else None
                 findings = step.finish(passes, other_batch, has_declared_state)
             return FirstStep(findings, passes.batch, examples, microbatch, bool(gathered))
+        except Unlabeled:
+            if batches.model is not None:
+                raise
+            batches.model = setup.model.model
         except Exception as error:
             # For example, a triplet loss has no gradient if the few examples contain no pair of the same class.
             has_no_gradient = all(p.grad is None for p in setup.model.params.values())

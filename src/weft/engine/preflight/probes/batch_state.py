@@ -42,15 +42,18 @@ def probe_batch_state(
     if not paths:
         return PASSED
     return Failed(
-        f"{type(task).__name__} stores batch statistics in {abbreviate_names(paths)}, a plain attribute. Each worker "
-        "computes its own value from its local batches, and no state_dict contains it. Make it a model buffer "
-        "(register_buffer), so that it is synchronized and saved."
+        f"{type(task).__name__} stores batch statistics in {abbreviate_names(list(paths))}, a plain attribute. Each "
+        "worker computes its own value from its local batches, and no state_dict contains it. Make it a model buffer "
+        "(register_buffer), so that it is synchronized and saved.",
+        is_certain=any(paths.values()),  # otherwise it may only add up a value for a log
     )
 
 
 def batch_dependent_attributes(
     task: Task, model: nn.Module, first: Any, second: Any, changed: Sequence[Location]
-) -> list[str]:
+) -> dict[str, bool]:
+    """Return the attributes that carry something from ``first`` to a later call, and whether each changes its loss."""
+
     def after(batch: Any, values: Sequence[Any]) -> list[Any]:
         """Compute the loss of ``batch`` with the attributes set to ``values``. Return [loss, *new values]."""
         for place, value in zip(changed, values, strict=True):
@@ -61,12 +64,12 @@ def batch_dependent_attributes(
     with preserve_attributes(changed) as initial:
         usual = after(first, initial)
         other = after(second, initial)
-        paths = []
+        paths = {}
         for k, place in enumerate(changed):
             if isinstance(initial[k], Tensor | float) and not is_near(usual[k + 1], other[k + 1]):
                 moved = after(first, [*initial[:k], initial[k] + 1, *initial[k + 1 :]])
                 if not all(map(is_near, usual, moved)):
-                    paths.append(place.path)
+                    paths[place.path] = not is_near(usual[0], moved[0])
         return paths
 
 

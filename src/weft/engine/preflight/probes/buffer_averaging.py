@@ -56,7 +56,7 @@ def probe_buffer_averaging(
     return Failed(
         f"Training writes to buffer {describe_buffers(model, differing)} of {type(task).__name__}'s model. Workers "
         "average their copies (or take the maximum of integers), which differs from a single process here. Store a "
-        "mean over the batch instead of a sum, maximum or queue, or use --workers 1."
+        "mean over the batch, or compute a sum, a maximum or a queue from weft.gather(values), or use --workers 1."
     )
 
 
@@ -80,9 +80,11 @@ def probe_microbatch_buffers(
     differing = [name for name in names if not matches_reduction(unsplit[name], sequential[name], sequential[name])]
     if not differing:
         return PASSED
+    reseeded = after(chosen, seed=1)
     return Failed(
-        f"{type(task).__name__}'s model changes buffer {describe_buffers(model, differing)} in each forward pass, "
-        "which here means once per micro-batch. Without micro-batches it changes once per step, as in a single process."
+        f"{type(task).__name__}'s model changes buffer {describe_buffers(model, differing)} in each forward pass, so "
+        "micro-batches change it more often than a single process does. Update it in after_update instead.",
+        is_certain=any(torch.equal(unsplit[name], reseeded[name]) for name in differing),
     )
 
 

@@ -37,7 +37,7 @@ from weft.errors import Incompatible
 from weft.task import Task
 from weft.utils.manual_pages import with_page
 from weft.utils.tracebacks import one_line
-from weft.verification import Check
+from weft.verification import ACCEPT_DIVISION, Check
 
 HOOK = "example_length"
 SAMPLE = 32  # the examples whose lengths stand for the training set
@@ -199,10 +199,10 @@ class GroupingProbe:
             dtype=max(dtypes.names.intersection(DTYPES), key=DTYPES.index, default="float32"),
         )
 
-        if facts.findings.about_loss:
+        if facts.findings.about_loss and not self.task.depends_on_batch_division:
             raise Incompatible(
                 f"Grouping by {HOOK} would change the result. {facts.findings.about_loss} "
-                f"To train without grouping, remove {HOOK}."
+                f"To train without grouping, remove {HOOK}. {ACCEPT_DIVISION}"
             )
         why_not = facts.findings.unchecked.get(Check.DIVIDED_BATCH, "")
         if facts.loading.is_batch_random:

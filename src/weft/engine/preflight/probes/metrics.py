@@ -127,7 +127,8 @@ def probe_metric_batching(
         f"The metric {name!r} of {type(task).__name__} depends on how the validation set is split into batches and "
         "across workers. Return quantities that add up over examples from evaluate (for F1: true positives, false "
         "positives, false negatives), and compute the metric from their sums in summarise. For a metric that needs all "
-        "predictions, return them as weft.PerExample(values)."
+        "predictions, return them as weft.PerExample(values).",
+        is_certain=False,  # a single process evaluates in batches too
     )
 
 

@@ -68,7 +68,7 @@ def judge_with_group(layer: str, shares_batches: bool) -> Outcome:
         "that group counts examples repeatedly, and in a pipeline it waits for stages that never take part. "
         f"{REMEDY}"
     )
-    return Failed(with_page(text, "recipes"))
+    return Failed(with_page(text, "recipes"), is_certain=False)
 
 
 def judge_without_group(layer: str, averaging: Outcome, asks_in_training: bool) -> Outcome:
@@ -81,4 +81,4 @@ def judge_without_group(layer: str, averaging: Outcome, asks_in_training: bool) 
         f"{layer} looks for a process group of torch.distributed, but finds none {when}. Each worker therefore updates "
         f"the layer's buffers from its own examples, and their average {differs} from a single process. {REMEDY}"
     )
-    return Failed(with_page(text, "recipes"))
+    return Failed(with_page(text, "recipes"), is_certain=isinstance(averaging, Failed))

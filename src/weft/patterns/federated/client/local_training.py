@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple, cast
 
 import numpy as np
@@ -19,8 +20,10 @@ from weft.engine.local_batches import MIN_BATCH_WITH_STATISTICS
 from weft.engine.model.precision import initial_gradient
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
-from weft.engine.step.forward_backward import LocalLoss, Precision
+from weft.engine.step.forward_backward import LocalLoss, PendingLoss, Precision
+from weft.engine.step.loss_weigher import Correction, LossWeigher
 from weft.engine.step.training_data import split_microbatches
+from weft.engine.update import multiply
 from weft.patterns.federated.client.control_variates import DriftCorrection
 from weft.patterns.federated.global_model import GlobalModel
 from weft.patterns.federated.rounds import RoundRequest
@@ -55,6 +58,7 @@ class ClientTrainer:
         batch: The batch size.
         accumulate: The number of micro-batches in a full batch.
         precision: Returns the context for a forward pass, such as autocast.
+        weigher: Corrects the weights of a batch's micro-batches. They never change how much the client counts.
         least_examples: The smallest batch that the model accepts.
         check_writes: Raises an error if the task has replaced a parameter or written to a new buffer.
     """
@@ -68,6 +72,7 @@ class ClientTrainer:
     accumulate: int
     precision: Precision
     seed: int
+    weigher: LossWeigher
     least_examples: int
     check_writes: Callable[[], None]
 
@@ -124,16 +129,34 @@ class ClientTrainer:
         batches = [self.load(microbatch) for microbatch in self._split(indices)]
         weights = [count_examples(self.task, batch) for batch in batches]
         total_weight = sum(weights)
+        first_logged = len(log.entries)
         loss_sum = 0.0
+        found_weight = 0.0
         for batch, weight in zip(batches, weights, strict=True):
             if not weight:
                 continue
-            with self.precision(), log.recording(weight):
-                loss = differentiable_loss(self.task.loss(self.model, batch), self.model)
-            check_loss(loss, self.task)
-            loss.backward(initial_gradient(loss, weight / total_weight))
-            loss_sum += loss.item() * weight
-        return LocalLoss(loss_sum, total_weight)
+            logged = len(log.entries)
+            forward = partial(self._forward, batch, weight, log)
+            if len(batches) > 1:
+                loss, correction = self.weigher.run(forward, batch, len(indices))
+            else:
+                loss, correction = forward(), Correction()
+            loss.backward(initial_gradient(loss, correction.weight * (correction.loss * weight / total_weight)))
+            value, corrected = PendingLoss(loss, weight, correction, range(logged, len(log.entries))).read(log)
+            loss_sum += value * corrected
+            found_weight += corrected
+
+        # Only now is the total known. Scale everything back, so that the weights that Weft has found stay here.
+        factor = total_weight / found_weight if found_weight else 1.0
+        multiply([p.grad for p in self.global_model.params if p.grad is not None], factor)
+        log.reweigh(range(first_logged, len(log.entries)), factor)
+        return LocalLoss(loss_sum * factor, total_weight)
+
+    def _forward(self, batch: Any, weight: float, log: TaskLog) -> Tensor:
+        with self.precision(), log.recording(weight):
+            loss = differentiable_loss(self.task.loss(self.model, batch), self.model)
+        check_loss(loss, self.task)
+        return loss
 
     def _split(self, indices: Indices) -> list[Indices]:
         count = count_microbatches(len(indices), self.batch, self.accumulate)

@@ -29,6 +29,7 @@ from weft.patterns.model_parallel.pipeline.surprises import Needs
 from weft.patterns.model_parallel.planning.facts import PipelineFacts
 from weft.patterns.model_parallel.planning.schedule.schedules import find
 from weft.patterns.model_parallel.planning.schedule_choice import AUTO, CHANNEL
+from weft.task_support.loss_sums import loss_sums
 from weft.utils.formatting import format_bytes
 from weft.utils.manual_pages import with_page
 from weft.verification import Check
@@ -175,19 +176,19 @@ class PipelineAxis(Axis):
             with precision():
                 return method(self.model, batch)
 
-        methods = [task.evaluate, task.loss] if loss_aside else [task.evaluate]
-        loaded = []
+        methods: list[Callable[..., Any]] = [task.evaluate]
+        if loss_aside:
+            methods.append(partial(loss_sums, task))
 
         def calls() -> Iterator[SeededCall]:
             for batch in batches:
-                loaded.append(batch)
                 seed = int(torch.randint(1 << 62, ()))
                 yield from (SeededCall(partial(call, method, batch), seed) for method in methods)
 
         results = iter(self.run_calls(calls(), count * len(methods)))
-        for number, parts in enumerate(results):
-            loss = next(results) if loss_aside else None
-            yield validate_sums(task, loaded[number], parts, lambda: loss)  # noqa: B023
+        for parts in results:
+            sums = next(results) if loss_aside else None
+            yield validate_sums(task, parts, lambda: sums)  # noqa: B023
 
     def accessing_model(self) -> AbstractContextManager[Any]:
         return WritableParameters(self.model, self.position)

@@ -21,6 +21,7 @@ from weft.engine.feed.batches import check_loss
 from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
 from weft.engine.model.precision import initial_gradient
 from weft.engine.model.running_buffers import discard_writes
+from weft.engine.step.forward_backward import PendingLoss
 from weft.errors import CommError, PeerLost
 from weft.patterns.model_parallel.axis import nested
 from weft.patterns.model_parallel.passes import SplitPasses
@@ -104,19 +105,20 @@ class PipelineExecutor:
         return [*self.outgoing.values(), *self.incoming.values()]
 
     def step(
-        self, passes: SplitPasses, batches: Sequence[Any], shares: Sequence[float], seed: int, is_last: bool
-    ) -> list[float] | None:
-        """Run the forward and backward passes of all micro-batches, and return the loss of each.
+        self, passes: SplitPasses, batches: Sequence[Any], weights: Sequence[float], seed: int, is_last: bool
+    ) -> list[tuple[float, float]] | None:
+        """Run the forward and backward passes of all micro-batches, and return the loss and the weight of each.
 
-        Only the worker with the last stage computes the losses. The other workers return zeros. Each stage reports the
-        values that its own part of the code logs. After a ``Surprise`` in any stage, all workers return None.
+        Only the worker with the last stage computes the losses, and corrects the weights. The other workers return
+        losses of zero. Each stage reports the values that its own part of the code logs. After a ``Surprise`` in any
+        stage, all workers return None.
 
         Args:
             passes: Provides the loss, its precision, and the axes whose hooks run around each stage.
-            shares: Each micro-batch's weight in the mean loss over the global batch.
+            weights: Each micro-batch's weight according to ``Task.num_examples``.
             is_last: Whether these are the step's last micro-batches.
         """
-        run = PipelineStep(self, passes, batches, shares, seed, is_last)
+        run = PipelineStep(self, passes, batches, weights, seed, is_last)
         for at, channel in self.incoming.items():
             channel.expect(self.num_incoming[at])
         with self._seeded(run.seed_item):
@@ -126,7 +128,10 @@ class PipelineExecutor:
             channel.flush()
         if run.is_abandoned:
             return None
-        return [float(loss) for loss in run.losses]  # read last, because reading waits for the GPU
+        if run.losses:  # last, because this waits for the GPU
+            passes.worker.timer.wait()
+        log = passes.worker.report.logged
+        return [run.losses[k].read(log) if run.losses else (0.0, weight) for k, weight in enumerate(weights)]
 
     @contextmanager
     def _seeded(self, seed_item: Callable[[int], None]) -> Iterator[None]:
@@ -238,17 +243,21 @@ class PipelineStep:
         executor: PipelineExecutor,
         passes: SplitPasses,
         batches: Sequence[Any],
-        shares: Sequence[float],
+        weights: Sequence[float],
         seed: int,
         is_last: bool,
     ) -> None:
         self.passes = passes
         self.executor = executor
         self.batches = batches
-        self.shares = shares
+        self.counts = weights
+        #: The gradient of each micro-batch's loss, which the last stage corrects after its forward pass.
+        self.shares: list[Tensor | float] = [
+            passes.worker.scaler.scale * weight / passes.worker.divisor for weight in weights
+        ]
         self.seed = seed
         self.last_action = executor.last_action if is_last else None
-        self.losses: list[Tensor | float] = [0.0] * len(batches)
+        self.losses: dict[int, PendingLoss] = {}  # by micro-batch
         self.piece = 0  # the current piece: micro-batch * chunks + chunk
         self.ran: dict[tuple[int, int], ForwardResult] = {}
         self.waves: dict[tuple[int, int], Wave] = {}  # by stage and micro-batch; used only with time chunks
@@ -273,7 +282,7 @@ class PipelineStep:
                 output = self._forward(action.stage, action.microbatch, inputs)
             self.is_abandoned = is_abandoned(output)
         else:
-            has_examples = bool(self.shares[action.microbatch // self.executor.program.chunks])
+            has_examples = bool(self.counts[action.microbatch // self.executor.program.chunks])
             with nested(axis.backward(action is self.last_action, has_examples) for axis in self.passes.axes):
                 output = self._backward(action, inputs)
         if (gives := self.executor.program.produces(action)) is not None:
@@ -290,7 +299,8 @@ class PipelineStep:
         if grads is None:
             # A filler's zeros would make the optimizer step the parameters that no example has used.
             share = self.shares[action.microbatch]
-            grads = [initial_gradient(loss, share) if share else loss.new_empty(0) for loss in ran.output]
+            has_examples = self.counts[action.microbatch]
+            grads = [initial_gradient(loss, share) if has_examples else loss.new_empty(0) for loss in ran.output]
         # PyTorch's split backward pass assumes a chain of blocks.
         if action.kind == "B" or self.executor.staged.flow.has_side_gradients:
             return full_backward(ran.output, grads, ran.inputs)
@@ -307,21 +317,31 @@ class PipelineStep:
         inputs = Boundary.from_message(received, executor.staged.device) if received else None
         self.piece = piece
 
+        batch = self.batches[microbatch]
+        weight = self.counts[microbatch]
+        log = passes.worker.report.logged
+        first_logged = len(log.entries)
+
         def loss() -> Tensor:
-            with passes.worker.report.logged.recording(self.shares[microbatch], self._is_computing):
-                return passes.task_loss(self.batches[microbatch])
+            with log.recording(weight, self._is_computing):
+                return passes.task_loss(batch)
+
+        def run_stage() -> Any:
+            if executor.program.chunks > 1:
+                return self._wave(stage, microbatch).forward(chunk, inputs, loss)
+            output = executor.staged.run(loss, items, inputs)
+            self.ran[stage, microbatch] = ForwardResult(needing_gradients(inputs), needing_gradients(output))
+            return output
 
         # A placeholder batch has zero weight and must not change running buffers.
-        written = [] if self.shares[microbatch] else [slot for slot, _ in executor.staged.running]
+        written = [] if weight else [slot for slot, _ in executor.staged.running]
+        has_loss = stage == executor.last and chunk == executor.program.chunks - 1
         with discard_writes(written), passes.precision():
-            if executor.program.chunks > 1:
-                output = self._wave(stage, microbatch).forward(chunk, inputs, loss)
-            else:
-                output = executor.staged.run(loss, items, inputs)
-                self.ran[stage, microbatch] = ForwardResult(needing_gradients(inputs), needing_gradients(output))
-        if stage == executor.last and chunk == executor.program.chunks - 1:
+            output, correction = passes.weighed(run_stage, batch, weight if has_loss else 0.0)
+        if has_loss:
             check_loss(output, passes.task)
-            self.losses[microbatch] = output.detach()
+            self.shares[microbatch] *= correction.weight * correction.loss
+            self.losses[microbatch] = passes.fetch(output, weight, correction, first_logged)
         return output.to_message() if isinstance(output, Boundary) else []
 
     def _is_computing(self) -> bool:

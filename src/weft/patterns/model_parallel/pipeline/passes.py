@@ -41,14 +41,14 @@ class PipelinePasses(SplitPasses):
 
         # If a stage lacks something for one of them, start over. The result then does not depend on earlier steps.
         seed = key_int(worker.seed, "step", data.local_batch, worker.step) >> 1
-        shares = [worker.scaler.scale * weight / worker.divisor for weight in weights]
+        self.is_divided = data.num_local_batches > 1 or len(batches) > 1
         with nested(axis.training() for axis in self.axes):
             start = StepStart(worker)
-            while (losses := self._run_schedule(batches, shares, seed)) is None:
+            while (losses := self._run_schedule(batches, weights, seed)) is None:
                 start.restore()
                 self.pipeline.meet_needs()
             self.pipeline.check_frozen()
-            for loss, batch in zip(losses, batches, strict=True):
+            for (loss, _), batch in zip(losses, batches, strict=True):
                 if not math.isfinite(loss):
                     self.check_inputs(data, loss, batch)
 
@@ -56,11 +56,12 @@ class PipelinePasses(SplitPasses):
         if self.pipeline.shared.has_loans:
             start.return_buffers(self.position)
         self.check_overflow()
-        total = sum(loss * weight for loss, weight in zip(losses, weights, strict=True))
-        return LocalLoss(total, sum(weights))
+        return LocalLoss(sum(loss * weight for loss, weight in losses), sum(weight for _, weight in losses))
 
-    def _run_schedule(self, batches: Sequence[Any], shares: Sequence[float], seed: int) -> list[float] | None:
-        """Return the loss of each micro-batch, or None after a surprise."""
+    def _run_schedule(
+        self, batches: Sequence[Any], weights: Sequence[float], seed: int
+    ) -> list[tuple[float, float]] | None:
+        """Return the loss and the weight of each micro-batch, or None after a surprise."""
         executor = self.pipeline.executor
         size = self.pipeline.facts.microbatches
         losses = []
@@ -69,7 +70,7 @@ class PipelinePasses(SplitPasses):
                 some = executor.step(
                     self,
                     batches[start : start + size],
-                    shares=shares[start : start + size],
+                    weights=weights[start : start + size],
                     seed=seed + start * executor.program.chunks * executor.num_items,
                     is_last=start + size >= len(batches),
                 )

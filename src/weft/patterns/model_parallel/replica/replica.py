@@ -275,6 +275,7 @@ class SplitReplica(Replica):
         for axis in self.axes:
             if (used := axis.used_params) is not None:
                 return [n for n in update.entries if id(self.params[n]) in used]
-        if not (len(self.data.indices) if self.batch_group.communicates else self.local_weight):
+        has_weight = self.local_weight or self.example_share
+        if not (len(self.data.indices) if self.batch_group.communicates else has_weight):
             return ()
         return update.entries

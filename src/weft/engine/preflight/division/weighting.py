@@ -1,0 +1,63 @@
+"""Finds the weights with which the losses of a batch's parts add up to its own, by checking each candidate."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from weft.engine.feed.host_counts import has_own_count
+from weft.engine.preflight.outcome import Cause, Failed, Outcome, shows_comparison
+from weft.engine.preflight.tried_task import TriedTask
+from weft.utils.run_origin import LossWeighting
+
+BY_EXAMPLES = LossWeighting()
+SUMMED = LossWeighting(kind="sum", is_uneven=True)
+
+
+class Checked(NamedTuple):
+    """A candidate, completed with what its check has observed, and the outcome of that check."""
+
+    weighting: LossWeighting
+    outcome: Outcome
+
+
+def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) -> Checked:
+    """Return the first candidate whose check finds no difference, or else the most likely one.
+
+    A cross-entropy's denominator comes first even if the sample ignores no label, because a later batch may do so.
+    """
+    if has_own_count(trial.task) or trial.is_private:
+        return check(BY_EXAMPLES)
+    if trial.config.reduction == "sum":
+        return check(SUMMED)
+
+    failed: list[Checked] = []
+    for candidate in (*trial.step.weightings, BY_EXAMPLES):
+        if failed and not failed[-1].weighting.is_uneven and candidate is BY_EXAMPLES:
+            break  # it would repeat the previous check
+        checked = check(candidate)
+        if is_acceptable(trial, checked.outcome):
+            return checked
+        failed.append(checked)
+
+    if trial.config.reduction == "auto" and any(is_summed(each.outcome) for each in failed):
+        return check(SUMMED)
+    return failed[0]
+
+
+def is_acceptable(trial: TriedTask, outcome: Outcome) -> bool:
+    return not isinstance(outcome, Failed) or (trial.declares_comparison and shows_comparison(outcome))
+
+
+def is_summed(outcome: Outcome | None) -> bool:
+    return isinstance(outcome, Failed) and outcome.cause is Cause.SUM
+
+
+def describe_weighting(trial: TriedTask, weighting: LossWeighting) -> list[str]:
+    """Return the plan's note about a weighting that differs from the number of examples."""
+    if weighting.kind == "sum":
+        return [f"{trial.name}.loss is a sum over the examples, so Weft adds up the gradients of a batch's parts."]
+    if not weighting.is_uneven and weighting.labels_per_example == 1:
+        return []
+    measure = "the sum of its labels' class weights" if weighting.has_class_weights else "its number of labels"
+    return [f"{trial.name}.loss averages a cross-entropy, so Weft weights each part of a batch by {measure}."]
