@@ -53,10 +53,6 @@ class LabelMeanCalls(TorchFunctionMode):
                 self.has_gradient.append(result.requires_grad)
         return result
 
-    def lack_labels(self) -> bool:
-        """Return True if there are such means, but all of them are 0 / 0. This waits for a GPU."""
-        return bool(self.found) and not any(mean.denominator() for mean in self.found)
-
 
 def label_means_in(loss: Tensor) -> list[LabelMean]:
     """Return the means that are terms of ``loss``, according to its autograd graph. This never waits for a GPU."""

@@ -21,7 +21,6 @@ from weft.engine.feed.loading.keyed_batches import PrivateBatchLoader
 from weft.engine.inspection.fingerprints import sample_of
 from weft.engine.inspection.rng_state import cpu_rng_state, generator_state
 from weft.engine.model.activation_memory import discarding_activations
-from weft.engine.model.label_means import LabelMeanCalls
 from weft.engine.model.precision import without_compilation
 from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.preflight.abridgement import Abridgement
@@ -116,9 +115,9 @@ class TrialBatches:
         task = self.run.task
         if self.model is None:
             return bool(count_examples(task, batch))
-        with discarding_activations(), without_compilation(), LabelMeanCalls() as means:
-            trial_pass(task, self.model, copy.deepcopy(batch))
-        return not means.lack_labels()
+        with discarding_activations(), without_compilation():
+            loss = trial_pass(task, self.model, copy.deepcopy(batch))
+        return bool(loss.isfinite() and loss != 0)
 
 
 class ProbeLoader(PrivateBatchLoader):

@@ -16,7 +16,6 @@ from weft.engine.attributes.attribute_state import AttributeState, Location
 from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.facts import SideEffects
 from weft.engine.feed.batches import check_loss, count_examples
-from weft.engine.feed.host_counts import has_own_count
 from weft.engine.inspection.fingerprints import LARGE, checksum
 from weft.engine.inspection.rng_state import random_state
 from weft.engine.model.activation_memory import SavedBytes
@@ -150,6 +149,11 @@ class TrialStep:
             batch, loss.item(), weightings_of(means, examples), saved, used, gradient_order, changed_option
         )
 
+    def is_empty(self, passes: PassFindings) -> bool:
+        """Return True if the loss and its gradients are zero, as for a task that guards against having no labels."""
+        gradients = (cast(Tensor, p.grad) for p in passes.used.values())
+        return not passes.loss and not any(g.is_sparse or g.any() for g in gradients)
+
     def has_unused_parameters(self, passes: PassFindings) -> bool:
         """Return True if a trainable parameter outside the skipped blocks has no gradient."""
         abridgement = Abridgement.of(self.model)
@@ -221,7 +225,7 @@ class TrialStep:
                 f"{self.name}.num_examples returned {examples:g} for each of the first batches. "
                 "It must return a positive number."
             )
-        if not (torch.isfinite(loss) and loss) and means.lack_labels() and not has_own_count(self.task):
+        if loss.isnan() and not all(mean.denominator() for mean in means.found):
             raise Unlabeled(
                 f"{self.name}.loss averages a cross-entropy, but none of the first batches has a label. Check that "
                 "the targets differ from its ignore_index."

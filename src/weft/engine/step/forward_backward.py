@@ -42,7 +42,7 @@ class PendingLoss(NamedTuple):
         """Return the corrected loss and weight, and give the logged values that weight. Call this once."""
         factor = float(self.correction.weight)
         log.reweigh(self.logged, factor)
-        if self.weight and not factor:  # the loss of a pass without labels is 0 / 0
+        if not factor:  # the loss of a pass without labels is 0 / 0
             return 0.0, 0.0
         return self.loss.item() * self.correction.loss, self.weight * factor
 
@@ -109,7 +109,7 @@ class ForwardBackward:
 
             with timer.phase("forward"), group.computing(has_rows):
                 first_logged = len(worker.report.logged.entries)
-                loss, correction = self.weighed(partial(self._forward, batch, weight, has_rows), batch, weight)
+                loss, correction = self.weighed(partial(self._forward, batch, weight, has_rows), batch)
                 if weight or not group.communicates:
                     losses.append((self.fetch(loss, weight, correction, first_logged), microbatch))
                 else:  # the pass runs only to take part in the other workers' collectives
@@ -154,9 +154,9 @@ class ForwardBackward:
             return nullcontext()
         return scaling_gradients(self.worker.params.values(), fraction)
 
-    def weighed(self, forward: Callable[[], T], batch: Any, weight: float) -> tuple[T, Correction]:
-        """Run a forward pass. It needs no correction if it is a filler, or the only pass of its step."""
-        if not (weight and self.is_divided):
+    def weighed(self, forward: Callable[[], T], batch: Any) -> tuple[T, Correction]:
+        """Run a forward pass. It needs no correction if it is the only one of its step."""
+        if not self.is_divided:
             return forward(), Correction()
         return self.weigher.run(forward, batch, self.worker.global_examples)
 

@@ -184,6 +184,7 @@ class Push(ProtocolMessage, frozen=True):
         absent: The indices of the parameter pieces that have no gradient.
         rows: The number of rows sent for each sparse table.
         done: The completion report, if there is only one server. The reply is then the next order instead of an Ack.
+        example_share: The weight of the running buffers, if it is not ``weight``. See ``WorkerModel``.
     """
 
     epoch: int
@@ -195,6 +196,7 @@ class Push(ProtocolMessage, frozen=True):
     absent: list[int] = []
     rows: list[int] = []
     done: Done | None = None
+    example_share: float | None = None
 
 
 class Rejection(ProtocolMessage, frozen=True, tag="refused"):

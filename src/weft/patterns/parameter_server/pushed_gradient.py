@@ -25,6 +25,7 @@ class PushedGradient:
     worker: int
     absent: frozenset[int] = frozenset()
     rows: Sequence[IndexedRows] = ()  # by table
+    example_share: float | None = None  # replaces the weight for running buffers
 
 
 def check_finite(layout: ShardLayout, pushed: PushedGradient, batch: int) -> None:

@@ -328,7 +328,7 @@ class ServerConnection:
         while self._row_buffers:
             self._row_buffers.pop(self.expect(m.RowValues).shard, None)
 
-    def push(self, done: m.Done, absent: Sequence[list[int]]) -> None:
+    def push(self, done: m.Done, absent: Sequence[list[int]], example_share: float | None = None) -> None:
         """Send the buffers of ``begin_push`` to the servers.
 
         With a single server, the push also serves as the request for more work.
@@ -346,6 +346,7 @@ class ServerConnection:
                 absent[shard],
                 counts,
                 report,
+                example_share,
             )
             payload = [buffer[:nbytes].data]
             if self.pushes:

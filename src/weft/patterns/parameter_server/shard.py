@@ -390,7 +390,7 @@ class ShardStore:
     def _average_running(self, pushed: Sequence[PushedGradient]) -> None:
         if not self.layout.running:
             return
-        given = [(self.layout.views(each.memory)[1], each.weight) for each in pushed]
+        given = [(self.layout.views(each.memory)[1], each.example_share or each.weight) for each in pushed]
         total = sum(weight for _, weight in given)
         for k, joined in enumerate(self.averaged_running):
             if joined.is_floating_point():

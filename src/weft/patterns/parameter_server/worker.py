@@ -241,7 +241,7 @@ class OrderHandler:
         )
         del update  # it is as large as the model, so free it before the next step
         self.transfer.release()
-        connection.push(result, absent)
+        connection.push(result, absent, replica.example_share if replica.running else None)
         for compressor in connection.pushes:
             compressor.previous_residuals.clear()
 

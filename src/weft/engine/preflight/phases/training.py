@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from torch import nn
 
 from weft.engine.facts import LoadingFacts
+from weft.engine.feed.host_counts import has_own_count
 from weft.engine.model.huggingface_meta import export_warning, huggingface_meta
 from weft.engine.model.parameters import gradient_hook_warning, max_norm_warning
 from weft.engine.model.running_buffers import BufferWriteDetector, batch_norm_statistics
@@ -184,7 +185,8 @@ def try_step(
 ) -> FirstStep:
     """Run the trial step. If a few examples fail or leave out a part of the model, use a whole micro-batch.
 
-    If BatchNorm rejects a micro-batch of one example, use two, as the workers do.
+    If BatchNorm rejects a micro-batch of one example, use two, as the workers do. If a batch has no labels,
+    use a later one.
     """
     batches = plan.batches
     microbatch = plan.microbatch
@@ -192,12 +194,17 @@ def try_step(
     has_declared_state = "state_dict" in setup.data.hooks
     is_split = not request.is_single
     examples = trial_examples(request, plan)
+    has_searched = has_own_count(request.task) or request.is_private  # for a batch with labels
     while True:
         batch = batches.of_size(examples)
         try:
             with gathering(gathered):
                 step = TrialStep(request.task, request.pattern, setup.model.model, setup.model.params, stepper, buffers)
                 passes = step.run_passes(batch, batches.train.missing, is_split)
+                if step.is_empty(passes) and not has_searched:
+                    raise Unlabeled("")
+                if step.is_empty(passes):  # no batch is better, so do not search again
+                    batches.model = None
                 if examples < microbatch and step.has_unused_parameters(passes):
                     examples = microbatch
                     passes = step.run_passes(batches.of_size(examples), batches.train.missing, is_split)
@@ -205,8 +212,9 @@ def try_step(
                 findings = step.finish(passes, other_batch, has_declared_state)
             return FirstStep(findings, passes.batch, examples, microbatch, bool(gathered))
         except Unlabeled:
-            if batches.model is not None:
+            if has_searched:
                 raise
+            has_searched = True
             batches.model = setup.model.model
         except Exception as error:
             # For example, a triplet loss has no gradient if the few examples contain no pair of the same class.

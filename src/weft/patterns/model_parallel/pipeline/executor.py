@@ -22,6 +22,7 @@ from weft.engine.inspection.rng_state import preserve_host_rng, seed_everything
 from weft.engine.model.precision import initial_gradient
 from weft.engine.model.running_buffers import discard_writes
 from weft.engine.step.forward_backward import PendingLoss
+from weft.engine.step.loss_weigher import Correction
 from weft.errors import CommError, PeerLost
 from weft.patterns.model_parallel.axis import nested
 from weft.patterns.model_parallel.passes import SplitPasses
@@ -337,7 +338,7 @@ class PipelineStep:
         written = [] if weight else [slot for slot, _ in executor.staged.running]
         has_loss = stage == executor.last and chunk == executor.program.chunks - 1
         with discard_writes(written), passes.precision():
-            output, correction = passes.weighed(run_stage, batch, weight if has_loss else 0.0)
+            output, correction = passes.weighed(run_stage, batch) if has_loss else (run_stage(), Correction())
         if has_loss:
             check_loss(output, passes.task)
             self.shares[microbatch] *= correction.weight * correction.loss

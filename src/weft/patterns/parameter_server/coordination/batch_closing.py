@@ -71,8 +71,8 @@ class BatchClosing:
         weight = sum(each.weight for each in done)
         if not weight > 0:
             raise TaskError(
-                f"The task's num_examples() summed to {weight} over all workers at step {batch + 1}. It must return a "
-                "positive total for each global batch, because the gradient is divided by that total."
+                f"The task's labels or its num_examples() summed to {weight} over all workers at step {batch + 1}. "
+                "Each global batch needs a positive total, because the gradient is divided by that total."
             )
         self.version += 1
         self.is_aggregating = self.wait

@@ -138,7 +138,9 @@ class ShardServer:
         if share in shard.held or self.is_closed(push.batch):  # a duplicate, or too late for its batch
             self.gradients.release(push.shard, memory)
         else:
-            pushed = PushedGradient(memory, push.version, push.weight, peer, frozenset(push.absent), rows)
+            pushed = PushedGradient(
+                memory, push.version, push.weight, peer, frozenset(push.absent), rows, push.example_share
+            )
             check_finite(shard.layout, pushed, push.batch)
             shard.held[share] = pushed
         return True
