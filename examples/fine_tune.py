@@ -172,17 +172,14 @@ class InstructionTune(weft.Task):
             "labels": pad_sequence(labels, batch_first=True, padding_value=-100),
         }
 
-    def num_examples(self, batch):
-        return int((batch["labels"][:, 1:] != -100).sum())  # the loss is a mean over these tokens
-
     def loss(self, model, batch):
         return model(**batch, use_cache=False).loss
 
     def evaluate(self, model, batch):
         output = model(**batch, use_cache=False)
-        count = self.num_examples(batch)
-        # Greedy decoding gives the exact completion if each of its tokens is the most likely one.
         targets = batch["labels"][:, 1:]
+        count = int((targets != -100).sum())  # the loss is a mean over these tokens
+        # Greedy decoding gives the exact completion if each of its tokens is the most likely one.
         matches = ((output.logits[:, :-1].argmax(-1) == targets) | (targets == -100)).all(1)
         return {"loss": (output.loss * count, count), "exact_match": (matches.sum(), len(matches))}
 

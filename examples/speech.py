@@ -78,9 +78,6 @@ class Speech(weft.Task):
         labels = pad_sequence(labels, batch_first=True, padding_value=-100)
         return {"audio": audio, "labels": labels, "texts": texts}
 
-    def num_examples(self, batch):
-        return int((batch["labels"] != -100).sum())  # the loss is a mean over tokens
-
     def loss(self, model, batch):
         return model(**batch["audio"], labels=batch["labels"], use_cache=False).loss
 

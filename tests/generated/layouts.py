@@ -182,9 +182,7 @@ ACCUMULATION = [
 
 # docs/features.md
 UNGROUPED = ("ps", "gossip", "federated", "custom")
-COUPLED = dict.fromkeys(
-    ("gather", "gather_own_rows", "sync_batch_norm", "summed_loss"), "example_length would change the result"
-)
+COUPLED = dict.fromkeys(("gather", "gather_own_rows", "sync_batch_norm"), "example_length would change the result")
 
 #: The value is ``micro_tokens`` per example of the global batch, 0 for no limit, or None without ``example_length``.
 GROUPING = [

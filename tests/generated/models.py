@@ -265,6 +265,30 @@ class Padded(Plain):
         return int(length_of(batch["id"]).sum())
 
 
+class ShiftedTokens(Plain):
+    """Predicts each next token. Most examples have no label, so some micro-batches have none."""
+
+    def loss(self, model, batch):
+        tokens = tokens_of(batch["id"])
+        positions = torch.arange(LENGTH, device=tokens.device)
+        lengths = torch.tensor([1, 3, 1, 2, 1], device=tokens.device)[batch["id"] % 5]
+        labels = tokens.masked_fill(positions >= lengths[:, None], -100)
+        return F.cross_entropy(model(tokens)[:, :-1].flatten(0, 1), labels[:, 1:].flatten())
+
+
+class IgnoredLabels(Plain):
+    def loss(self, model, batch):
+        tokens = tokens_of(batch["id"])
+        return F.cross_entropy(model(tokens).mT, tokens.roll(1, dims=1) % 3, ignore_index=1, label_smoothing=0.1)
+
+
+class ClassWeights(Plain):
+    def loss(self, model, batch):
+        tokens = tokens_of(batch["id"])
+        weights = 1 + torch.arange(VOCABULARY, dtype=torch.float64, device=tokens.device).square()
+        return F.cross_entropy(model(tokens)[:, 1], tokens[:, 0], weight=weights)
+
+
 class DecaysPerEpoch(Plain):
     def schedule(self, optimizer, total_steps):
         return weft.PerEpoch(torch.optim.lr_scheduler.StepLR(optimizer, 1, 0.3))
@@ -738,6 +762,13 @@ class HardExamples(Plain):
         return losses.topk(min(9, len(losses))).values.mean() if model.training else losses.mean()
 
 
+class DeclaredDivision(HardExamples):
+    depends_on_batch_division = True
+
+    def loss(self, model, batch):
+        return self.losses(model, batch).max()
+
+
 class HardestLater(HardExamples):
     """Its hook adds the loss of each batch's hardest example after step 3."""
 
@@ -969,6 +1000,8 @@ DIVISION_DIFFERS = r"on average for its \d+ parts"
 #: Where only Weft divides a batch. The user's own division is checked only with the initial weights.
 CHOSEN_DIVISION = {"source": ("map_style",), "accumulation": ("accumulate1",), "grouping": ("ungrouped",)}
 SHARDED_OR_WHOLE = {"pattern": ("allreduce", "sharded", "sharded_hosts", "mesh_sharded")}
+ONLY_LOSS = {"metrics": ("only_loss",)}  # the oracle for other metrics weights by examples
+BY_EXAMPLES = ("gossip", "federated")  # where the labels of a worker's or a client's batch do not change its share
 OTHER_LAYOUTS = ("resize", "to_allreduce", "to_sharded", "to_pipeline")
 
 MODELS = [
@@ -978,12 +1011,10 @@ MODELS = [
     Model("settling", Settling, only={"pattern": ("allreduce",)}),
     Model("float32", SinglePrecision, error=0.05),
     Model("experts", WithExperts, error=0.05),
-    Model(
-        "summed_loss",
-        SummedLoss,
-        fault="is a sum over the examples",
-        only={"source": ("augmented",), "metrics": ("only_loss",)},
-    ),
+    Model("summed_loss", SummedLoss, only=ONLY_LOSS, never=("federated",)),
+    Model("shifted_tokens", ShiftedTokens, only=ONLY_LOSS, never=BY_EXAMPLES),
+    Model("ignored_labels", IgnoredLabels, only=ONLY_LOSS, never=BY_EXAMPLES),
+    Model("class_weights", ClassWeights, only=ONLY_LOSS, never=BY_EXAMPLES),
     Model(  # docs/recipes.md#schedulers-that-count-epochs
         "per_epoch",
         DecaysPerEpoch,
@@ -1044,8 +1075,7 @@ MODELS = [
         },
     ),
     Model("tally", Tally),
-    # The oracle for metrics weights by examples, and so does gossip.
-    Model("padded", Padded, only={"metrics": ("only_loss",)}, never=("gossip",)),
+    Model("padded", Padded, only=ONLY_LOSS, never=("gossip",)),
     Model("gather", Contrastive, rejected=NO_GATHER),
     Model("gather_own_rows", ContrastiveOwnRows, rejected=NO_GATHER),
     Model(  # It equals a plain loop only if no batch is divided.
@@ -1060,10 +1090,17 @@ MODELS = [
         only=CHOSEN_DIVISION | {"pattern": ("tensor", "pipeline")},
         never=("to_allreduce", "to_sharded", "out_of_memory"),
     ),
+    Model(  # No plain loop can reproduce it, as if it were random.
+        "declared_division",
+        DeclaredDivision,
+        is_random=True,
+        only=ONLY_LOSS,
+        never=(*OTHER_LAYOUTS, "out_of_memory"),
+    ),
     Model(
         "hard_examples",
         HardExamples,
-        fault=DIVISION_DIFFERS,
+        rejected={"workers2": DIVISION_DIFFERS},
         only=CHOSEN_DIVISION | {"pattern": ("allreduce", "sharded", "pipeline"), "workers": ("workers1", "workers2")},
         never=OTHER_LAYOUTS,
         flagged={"pipeline": "does not divide batches"},
@@ -1077,7 +1114,7 @@ MODELS = [
     Model(
         "hardest_later_in_stages",
         HardestLater,
-        fault=DIVISION_DIFFERS,
+        fault="continues without the micro-batches",
         only=CHOSEN_DIVISION | {"pattern": ("pipeline",)},
         never=(*OTHER_LAYOUTS, "out_of_memory"),
     ),

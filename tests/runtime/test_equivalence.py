@@ -77,12 +77,20 @@ class Dropout(Regression):
 
 
 class Summed(Regression):
+    """Its count keeps Weft from adding up the parts."""
+
+    depends_on_batch_division = True
+
+    def num_examples(self, batch):
+        return len(batch[0])
+
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         x, y = batch
         return F.mse_loss(model(x), y, reduction="sum")
 
 
 class Uncounted(Ragged):
+    depends_on_batch_division = True
     num_examples = weft.Task.num_examples
 
 
@@ -100,6 +108,8 @@ class Scaled(nn.Linear):
 
 
 class Scaling(Regression):
+    depends_on_batch_division = True
+
     def model(self) -> nn.Module:
         return nn.Sequential(nn.Linear(6, 16), nn.Tanh(), Scaled(16, 1))
 
@@ -364,7 +374,7 @@ def test_rounding_does_not_excuse_a_loss_that_the_preflight_warned_about(tmp_pat
 
     error = refused(tmp_path, Deep(), pattern=AllReduce(autocast="bf16"), **AS_WRITTEN)
     assert "exceeds 0.0094" in str(error)
-    assert "Define num_examples" in str(error)
+    assert "def num_examples" in str(error)
 
 
 class Lora(weft.Task):
@@ -425,7 +435,7 @@ def test_clipping_a_large_gradient_is_accurate(tmp_path):
     ("task", "name", "why"),
     rest_full(
         [
-            (Summed(), "", "is a sum over the examples, not their mean. "),
+            (Summed(), "", "is a sum over the examples, but Weft averages it"),
             (Scaling(), "2.weight", "on a full batch is not the mean of its parts' gradients"),
             (Uncounted(), "", "is a mean, but not over examples. "),
             (Normed(), "", "BatchNorm normalizes each local batch"),

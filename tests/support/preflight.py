@@ -9,6 +9,7 @@ from weft.driver.request import make_config
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
+from weft.errors import Incompatible
 
 
 def facts_of(task, pattern=None, workers=2, batch=24, is_checked=False, **settings):
@@ -19,6 +20,14 @@ def facts_of(task, pattern=None, workers=2, batch=24, is_checked=False, **settin
     for text in facts.findings.warnings:
         checked_warning(text)
     return facts
+
+
+def finding_about(task, *args, **settings) -> str:
+    """Return the error with which the preflight stops the run, or else what it has found about the loss."""
+    try:
+        return facts_of(task, *args, **settings).findings.about_loss
+    except Incompatible as error:
+        return str(error)
 
 
 def prepare(task: weft.Task, pattern: Pattern, workers: int, batch: int = 24) -> None:

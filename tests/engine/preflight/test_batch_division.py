@@ -1,9 +1,11 @@
 """A resume reuses the preflight's probes only if nothing has changed, and small micro-batches hide no mistake."""
 
+from contextlib import nullcontext
+
 import pytest
 import torch
 from tests.support.models import losses
-from tests.support.preflight import facts_of
+from tests.support.preflight import finding_about
 
 import weft
 from weft.engine.preflight.outcome import Failed
@@ -27,8 +29,7 @@ class Summed(Regression):
 def test_a_resume_probes_again_only_after_a_change(tmp_path, monkeypatch, change):
     file = tmp_path / "summed.py"
     file.write_text(SOURCE)
-    with pytest.warns(UserWarning, match="is a sum over the examples"):
-        weft.run(f"{file}:Summed", workers=2, steps=2, cluster="inprocess", run_dir=tmp_path / "run")
+    weft.run(f"{file}:Summed", workers=2, steps=2, cluster="inprocess", run_dir=tmp_path / "run")
 
     monkeypatch.setattr(checks.DividedBatch, "run", lambda *_: Failed("Probed again."))
     if change == "code":
@@ -36,13 +37,13 @@ def test_a_resume_probes_again_only_after_a_change(tmp_path, monkeypatch, change
     if change == "loss":
         monkeypatch.setenv("LOSS_SCALE", "0.5")
     settings = {"option": {"task_options": {"unused": 1}}, "workers": {"workers": 3}}.get(change, {})
-    with pytest.warns(UserWarning, match="is a sum over the examples" if change == "nothing" else "Probed again"):
+    with nullcontext() if change == "nothing" else pytest.raises(weft.ConfigError, match="Probed again"):
         weft.resume(tmp_path / "run", steps=3, **settings)
+    assert "adds up the gradients" in (tmp_path / "run" / "plan.json").read_text()
 
 
-MISTAKEN = "Summed Weighted RareClass RareClassByHand RareClassByHandInAList RarelyIgnored Boxes Contrastive"
-MISTAKEN += " Disturbed Balanced Centred"
-CORRECT = "WeightedAndTold RareClassTold DividedByExamples Augmented Noisy Dropping"
+MISTAKEN = "Weighted RareClassByHand RareClassByHandInAList Boxes Contrastive Disturbed Balanced Centred"
+CORRECT = "Summed RareClass RarelyIgnored WeightedAndTold RareClassTold DividedByExamples Augmented Noisy Dropping"
 
 
 @pytest.mark.full
@@ -52,6 +53,6 @@ def test_small_microbatches_of_a_slow_model_show_the_same_mistakes(monkeypatch, 
     monkeypatch.setattr(training, "LIGHT_BYTES", 0)
     monkeypatch.setattr(training, "reuse_memory_between_steps", lambda *_: None)
     threads = torch.get_num_threads()
-    facts = facts_of(getattr(losses, name)(), weft.AllReduce(accumulate=accumulate))
-    assert bool(facts.findings.about_loss) == (name in MISTAKEN.split())
+    finding = finding_about(getattr(losses, name)(), weft.AllReduce(accumulate=accumulate))
+    assert bool(finding) == (name in MISTAKEN.split())
     assert torch.get_num_threads() == threads

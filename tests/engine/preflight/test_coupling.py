@@ -1,9 +1,9 @@
-"""No automatic choice divides the batch of a loss that couples examples, and the warning names the right options."""
+"""No automatic choice divides the batch of a loss that couples examples, and the error names the right options."""
 
 import pytest
 import torch
 import torch.nn.functional as F
-from tests.support.preflight import facts_of
+from tests.support.preflight import facts_of, finding_about
 from tests.support.reference import Regression, train_reference
 from torch import nn
 from torch.utils.data import Dataset
@@ -79,13 +79,12 @@ def test_the_default_number_of_microbatches(task, microbatches, is_checked):
         (weft.Tensor(accumulate=2), 2, "use -o accumulate=1."),
         (weft.AllReduce(), 2, "use --workers 1, or collect the examples of all workers with weft.gather."),
         (weft.AllReduce(accumulate=2), 2, "use --workers 1 and -o accumulate=1."),
-        (weft.LocalSGD(within=weft.AllReduce(accumulate=2)), 2, "use --workers 1 and -o accumulate=1."),
         (weft.ParameterServer(num_shares=4), 2, "use --workers 1 and -o num_shares=1."),
     ],
 )
-def test_the_warning_names_the_options_that_divide_the_batch(pattern, workers, remedy):
-    warnings = facts_of(Contrastive(), pattern, workers).findings.warnings
-    assert [remedy in text for text in warnings] == [True] * bool(remedy)
+def test_the_error_names_the_options_that_divide_the_batch(pattern, workers, remedy):
+    finding = finding_about(Contrastive(), pattern, workers)
+    assert remedy in finding if remedy else not finding
 
 
 @pytest.mark.ci
@@ -100,8 +99,8 @@ def test_a_default_pipeline_equals_one_process(tmp_path):
 def test_balancing_keeps_the_local_batches_equal(tmp_path, monkeypatch):
     monkeypatch.setattr("weft.engine.step.exchange.WorkerModel.seconds", property(lambda self: 1 + self.ctx.rank))
     settings = {"cluster": "inprocess", "workers": 2, "steps": 40, "batch": 24, "dtype": "float64"}
-    with pytest.warns(UserWarning, match="depends on which examples"):
-        weft.run(Contrastive(), run_dir=tmp_path / "even", **settings)
+    monkeypatch.setattr(Contrastive, "depends_on_batch_division", True)
+    weft.run(Contrastive(), run_dir=tmp_path / "even", **settings)
     with pytest.warns(UserWarning, match="--balance auto keeps the local batches equal"):
         weft.run(Contrastive(), run_dir=tmp_path / "auto", balance="auto", **settings)
     torch.testing.assert_close(final_parameters(tmp_path / "auto"), final_parameters(tmp_path / "even"))

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 from tests.support.models.losses import RareClass, Summed, Weighted
-from tests.support.preflight import facts_of
+from tests.support.preflight import facts_of, finding_about
 from tests.support.reference import Regression, train_reference
 from tests.support.tiers import allow_warnings
 from torch import nn
@@ -105,29 +105,38 @@ def test_the_plan_has_a_note_instead_of_a_warning(pattern, workers, note):
 
 @pytest.mark.full
 @pytest.mark.parametrize(
-    ("task", "warning"),
+    ("task", "kind"), [(Summed, "sum"), (SummedCox, "sum"), (SummedWithPenalty, "sum"), (RareClass, "labels")]
+)
+def test_the_weights_of_a_declared_loss_are_found(task, kind):
+    findings = facts_of(declared(task())).findings
+    assert (findings.weighting.kind, findings.warnings) == (kind, [])
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("task", "error"),
     [
-        (Summed, "is a sum over the examples"),
-        (SummedCox, "is a sum over the examples"),
-        (SummedWithPenalty, "is a sum over the examples"),
         (Weighted, "is a mean, but not over examples"),
-        (RareClass, "is a mean, but not over examples"),
         (WeightedWithPenalty, "is a mean, but not over examples"),
         (Unmasked, "depends on the padding"),
     ],
 )
-def test_other_mistakes_keep_their_warnings(task, warning):
-    findings = facts_of(declared(task())).findings
-    assert warning in findings.warnings[0]
-    assert findings.warns_of_loss
-    assert "weft.gather" not in findings.warnings[0]
+def test_other_mistakes_need_the_broader_declaration(task, error):
+    task = declared(task())
+    with pytest.raises(Incompatible, match=error) as caught:
+        facts_of(task)
+    assert "weft.gather" not in str(caught.value)
+    task.depends_on_batch_division = True
+    findings = facts_of(task).findings
+    assert not findings.warnings
+    assert error in " ".join(findings.about_data)
 
 
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(4))
 def test_growth_and_empty_parts_are_not_misread(seed):
     assert not facts_of(declared(SumsItsNegatives()), seed=seed).findings.warnings
-    assert "loss_compares_examples" not in facts_of(RarelyCounted(), seed=seed).findings.about_loss
+    assert "loss_compares_examples" not in finding_about(RarelyCounted(), seed=seed)
 
 
 @pytest.mark.full
@@ -136,13 +145,12 @@ def test_growth_and_empty_parts_are_not_misread(seed):
     [
         (weft.AllReduce(), 2, "number of workers. If it compares examples on purpose, set", "several"),
         (weft.Tensor(accumulate=2), 2, "depends on the number of micro-batches", "workers"),
-        (weft.Federated(accumulate=2), 2, "keep each client's batch together, use -o accumulate=1", "workers"),
     ],
 )
-def test_without_the_declaration_the_warning_names_what_divides_the_batch(pattern, workers, said, unsaid):
-    (warning,) = facts_of(Cox(), pattern, workers).findings.warnings
-    assert said in warning
-    assert unsaid not in warning
+def test_without_the_declaration_the_error_names_what_divides_the_batch(pattern, workers, said, unsaid):
+    with pytest.raises(Incompatible, match=said) as caught:
+        facts_of(Cox(), pattern, workers)
+    assert unsaid not in str(caught.value)
 
 
 @pytest.mark.full
@@ -150,6 +158,7 @@ def test_without_the_declaration_the_warning_names_what_divides_the_batch(patter
     ("task", "pattern", "num_warnings"),
     [
         (Cox, weft.Federated(), 0),
+        (Cox, weft.Federated(accumulate=2), 0),
         (Cox, weft.Pipeline(), 1),  # about its idle stages
         (SummedCox, weft.Pipeline(microbatches=1), 0),
     ],

@@ -8,7 +8,7 @@ import torch
 import torch.nn.functional as F
 from tests.support.data import lengths
 from tests.support.models import losses
-from tests.support.preflight import facts_of
+from tests.support.preflight import facts_of, finding_about
 from tests.support.recipes import STEPS, Recipe, run
 from tests.support.reference import Regression, distance
 from torch import nn
@@ -140,14 +140,11 @@ class ViewsFromCollate(Regression):
 @pytest.mark.parametrize(
     ("task", "said"),
     [
-        (RecordedSum, SUM),
-        (LongestFirst, "Define num_examples"),
+        (LongestFirst, "def num_examples"),
         (SumOnlyInTraining, "which examples are together"),
         (ViewsFromCollate, "which examples are together"),
-        (AugmentedSum, SUM),
-        (TransformedAndWeighted, "Define num_examples"),
-        (NoisySum, SUM),
-        (WeightedWithTrainingNoise, "Define num_examples"),
+        (TransformedAndWeighted, "def num_examples"),
+        (WeightedWithTrainingNoise, "def num_examples"),
         (LateSum, "progress.step = 5"),
         (SumInLastEpoch, SUM),
         (Mispaired, "Gather each view"),
@@ -156,7 +153,14 @@ class ViewsFromCollate(Regression):
 )
 @pytest.mark.parametrize("seed", range(3))
 def test_a_mistake_is_found_and_named(task, said, seed):
-    assert said in facts_of(task(), batch=64, steps=10, seed=seed).findings.about_loss
+    assert said in finding_about(task(), batch=64, steps=10, seed=seed)
+
+
+@pytest.mark.parametrize("task", [RecordedSum, AugmentedSum, NoisySum])
+@pytest.mark.parametrize("seed", range(3))
+def test_a_sum_is_found_despite_side_effects_and_noise(task, seed):
+    findings = facts_of(task(), batch=64, steps=10, seed=seed).findings
+    assert (findings.weighting.kind, findings.about_loss) == ("sum", "")
 
 
 class RandomBlock(nn.Linear):
@@ -226,7 +230,7 @@ class AdjacentGroups(Regression):
 
 def test_a_samplers_groups_are_flagged_only_if_the_run_cuts_them():
     assert "smaller parts" in facts_of(AdjacentGroups(), workers=2).findings.unchecked["divided_batch"]
-    assert facts_of(AdjacentGroups(), workers=3).findings.about_loss
+    assert finding_about(AdjacentGroups(), workers=3)
 
 
 class Zero(Regression):
@@ -299,7 +303,7 @@ def test_a_correct_task_costs_three_passes_and_three_more_if_it_is_small(
 
 @pytest.mark.parametrize("tokens", [8, 12, 20, 40])
 def test_the_check_and_the_search_for_a_cause_respect_micro_tokens(batches, tokens):
-    with pytest.raises(Incompatible, match="Define num_examples"):
+    with pytest.raises(Incompatible, match="def num_examples"):
         facts_of(lengths.Uncounted(), weft.AllReduce(micro_tokens=tokens), batch=8)
     assert max(batch.numel() for batch, _ in batches) <= tokens
 
@@ -307,7 +311,7 @@ def test_the_check_and_the_search_for_a_cause_respect_micro_tokens(batches, toke
 def test_a_full_host_gets_no_backward_pass_of_two_examples(batches, monkeypatch):
     monkeypatch.setattr(check, "LIGHT_BYTES", 0)
     monkeypatch.setattr(check, "memory_left", lambda: 1)
-    assert SUM in facts_of(losses.Summed(), batch=2).findings.about_loss
+    assert facts_of(losses.Summed(), batch=2).findings.weighting.kind == "sum"
     assert not any(backward for _, backward in batches)
 
 
@@ -325,7 +329,7 @@ def test_single_examples_of_a_large_model_are_compared_with_their_pair(batches, 
     monkeypatch.setattr(check, "LIGHT_BYTES", 0)
     assert "divided_batch" not in facts_of(Layers(), pattern, batch=batch).findings.unchecked
     assert [len(examples[0]) for examples, backward in batches if backward] == [1, 1, 2]
-    assert "gradient" in facts_of(Normalized(), pattern, batch=batch).findings.about_loss
+    assert "gradient" in finding_about(Normalized(), pattern, batch=batch)
 
 
 @pytest.mark.parametrize(("draw", "passes"), [(lambda: torch.rand(()), 7), (random.random, 8), (np.random.randn, 8)])

@@ -1,4 +1,4 @@
-"""The preflight warns about buffers that cannot be averaged across workers, and about no others."""
+"""The preflight rejects buffers that cannot be averaged across workers, and no others."""
 
 from __future__ import annotations
 
@@ -104,14 +104,14 @@ def test_sync_batch_norm_that_does_not_synchronize_warns() -> None:
     ],
     ids=str,
 )
-def test_a_buffer_updated_per_micro_batch_warns(
+def test_a_buffer_updated_per_micro_batch_stops_the_run(
     tmp_path: Path, pattern: weft.Pattern, workers: int, cluster: str
 ) -> None:
     class InStages(Regression):
         def model(self) -> nn.Module:
             return nn.Sequential(nn.Linear(6, 6), Net("mean"), nn.Linear(1, 1))
 
-    with pytest.warns(UserWarning, match="buffer '1.kept' in each forward pass, which here means once per micro-batch"):
+    with pytest.raises(weft.ConfigError, match=r"buffer '1.kept' in each forward pass.*depends_on_batch_division"):
         weft.run(InStages(), pattern, cluster, workers=workers, steps=1, batch=16, run_dir=tmp_path)
 
 

@@ -1,4 +1,4 @@
-"""The preflight warns about a loss that cannot be averaged across workers.
+"""The preflight finds the weights of a loss, and rejects one that cannot be averaged across workers.
 
 It is silent if it can be, or if that is undecidable.
 """
@@ -32,7 +32,7 @@ from tests.support.models.losses import (
     Weighted,
     WeightedAndTold,
 )
-from tests.support.preflight import facts_of, prepare
+from tests.support.preflight import facts_of, finding_about, prepare
 from tests.support.reference import Merging, Odd, Ragged, Regression
 from tests.support.tasks import Masked
 from torch import Tensor, nn
@@ -47,6 +47,11 @@ from weft.events import read_events
 class Constant(Regression):
     def num_examples(self, batch: Any) -> int:
         return 24
+
+
+class CountedSum(Summed):
+    def num_examples(self, batch: Any) -> int:
+        return len(batch[0])
 
 
 class RareClassInAList(RareClass):
@@ -78,7 +83,7 @@ def told(task: weft.Task, dtype: str = "float32", examples: int | None = None, *
     if examples is not None:
         train, test = task.data()
         task.data = lambda: (Subset(train, range(examples)), test)
-    return facts_of(task, batch=examples or 24, dtype=dtype, **settings).findings.about_loss
+    return finding_about(task, batch=examples or 24, dtype=dtype, **settings)
 
 
 @pytest.mark.parametrize(
@@ -89,7 +94,7 @@ def told(task: weft.Task, dtype: str = "float32", examples: int | None = None, *
         (Centred, "the result depends on the number of workers"),
     ],
 )
-def test_warns_if_gradients_cannot_be_averaged(task, said):
+def test_stops_if_gradients_cannot_be_averaged(task, said):
     assert said in told(task())
 
 
@@ -107,23 +112,29 @@ def test_no_warning_if_gradients_can_be_averaged(task):
 @pytest.mark.parametrize(
     ("task", "said"),
     [
-        (Summed(), "Summed.loss is a sum over the examples"),
+        (CountedSum(), "is a sum over the examples.* remove num_examples"),
         (Constant(), "its num_examples returns 24 for 3 examples and 24 for 5"),
-        (Weighted(), r"Define num_examples\(self, batch\)"),
-        (RareClass(), r"return that sum \(float\(weight\[targets\].sum"),
-        (RareClassInAList(), r"return that sum \(float\(weight\[targets\].sum"),
-        (RareClassByHandInAList(), r"Define num_examples\(self, batch\)"),
-        (RareClassByHand(), r"Define num_examples\(self, batch\)"),
-        (RarelyIgnored(), r"Define num_examples\(self, batch\)"),
+        (Weighted(), r"def num_examples\(self, batch\)"),
+        (RareClassByHandInAList(), r"def num_examples\(self, batch\)"),
+        (RareClassByHand(), r"def num_examples\(self, batch\)"),
         (Boxes(), "divide each by the number of examples"),
         (Contrastive(), "depends on which examples are together in a batch"),
     ],
 )
-def test_warns_if_the_loss_is_not_a_mean_over_num_examples(task: weft.Task, said: str) -> None:
+def test_stops_if_the_loss_is_not_a_mean_over_num_examples(task: weft.Task, said: str) -> None:
     import re
 
     assert re.search(said, told(task))
     assert re.search(said, told(task, "float64"))
+
+
+@pytest.mark.parametrize(
+    ("task", "kind"),
+    [(Summed, "sum"), (RareClass, "labels"), (RareClassInAList, "labels"), (RarelyIgnored, "labels")],
+)
+def test_the_weights_of_a_sum_and_of_a_cross_entropy_are_found(task, kind):
+    findings = facts_of(task()).findings
+    assert (findings.weighting.kind, findings.weighting.is_uneven, findings.is_divisible) == (kind, True, True)
 
 
 @pytest.mark.parametrize(
@@ -158,7 +169,7 @@ class WeightedAndCompiled(Weighted):
 
 @pytest.mark.parametrize("task", [WeightedWithPenalty, pytest.param(WeightedAndCompiled, marks=pytest.mark.full)])
 def test_a_bfloat16_term_or_compilation_does_not_hide_a_wrong_weighting(task):
-    assert "Define num_examples" in told(task())
+    assert "def num_examples" in told(task())
 
 
 @pytest.mark.full
@@ -175,8 +186,8 @@ def test_randomness_in_a_bfloat16_task_is_not_mistaken_for_a_dependence_on_the_s
 
 
 def test_a_few_examples_are_enough() -> None:
-    assert "is a sum over the examples" in told(Summed(), examples=6)
-    assert "Define num_examples" in told(Weighted(), examples=8)
+    assert "is a sum over the examples" in told(CountedSum(), examples=6)
+    assert "def num_examples" in told(Weighted(), examples=8)
     for task in (Regression(), WeightedAndTold(), Noisy(), Dropping()):
         assert told(task, examples=8) == ""
 
@@ -232,9 +243,9 @@ class KeptScores(Regression):
 
 
 @pytest.mark.full
-def test_metrics_that_depend_on_per_worker_state_warn(tmp_path: Path) -> None:
+def test_metrics_that_depend_on_per_worker_state_stop_the_run(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "batch": 16, "steps": 1}
-    with pytest.warns(UserWarning, match="of KeptScores depends on state that evaluate stores in self.scores"):
+    with pytest.raises(Incompatible, match="of KeptScores depends on state that evaluate stores in self.scores"):
         weft.run(KeptScores(), workers=2, run_dir=tmp_path / "two", **settings)
     with warnings.catch_warnings():
         warnings.simplefilter("error")
@@ -324,8 +335,8 @@ def test_freezing_a_parameter_of_a_pipeline_is_rejected() -> None:
 
 def test_the_warning_reaches_the_caller_and_the_event_log(tmp_path: Path) -> None:
     settings: dict[str, Any] = {"cluster": "inprocess", "workers": 2, "batch": 16, "steps": 1}
-    with pytest.warns(UserWarning, match="Summed.loss is a sum over the examples") as caught:
-        result = weft.run(Summed(), run_dir=tmp_path / "run", **settings)
+    with pytest.warns(UserWarning, match="Weighted.loss is a mean, but not over examples") as caught:
+        result = weft.run(Weighted(), "localsgd", run_dir=tmp_path / "run", **settings)
     assert result.verified["differed"] == {"divided_batch": str(caught[0].message)}
     assert [warning.filename for warning in caught] == [__file__], "once, and at the program's own line"
     told = [event.values["text"] for event in read_events(tmp_path / "run" / "events.jsonl") if event.kind == "warning"]

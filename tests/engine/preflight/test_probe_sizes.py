@@ -8,6 +8,7 @@ import time
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.preflight import finding_about
 from tests.support.reference import Regression
 from torch import nn
 from torch.utils.data import TensorDataset
@@ -90,6 +91,8 @@ def test_batch_norm_gets_two_examples():
 
 def test_a_slow_machine_skips_no_check(monkeypatch):
     class RareWeight(Regression):
+        depends_on_batch_division = True
+
         def data(self):
             weights = torch.ones(200)
             weights[150] = 50
@@ -107,7 +110,7 @@ def test_a_slow_machine_skips_no_check(monkeypatch):
         for clock in ("perf_counter", "monotonic"):
             patch.setattr(time, clock, itertools.count(step=100.0).__next__)
         facts = facts_of(RareWeight(), weft.AllReduce())
-    assert "Define num_examples" in facts.findings.about_loss
+    assert "not over examples" in facts.findings.about_loss
     assert len(facts.data.samples) == 16
 
 
@@ -140,26 +143,50 @@ class LanguageModel(weft.Task):
 @pytest.mark.ci
 @pytest.mark.parametrize(("dtype", "accumulate"), [("float32", 1), ("bfloat16", 1), ("bfloat16", 4)])
 @pytest.mark.parametrize(
-    ("options", "expected"),
+    "options",
     [
-        ({"kind": "mixtral", "aux": True}, "router weights model.layers.*.mlp.gate.weight depend"),
-        ({"kind": "mixtral", "top": 1}, ""),
-        ({"kind": "llama", "masked": True}, "is a mean, but not over examples"),
-        ({"kind": "llama"}, ""),
+        {"kind": "mixtral", "aux": True, "masked": True},
+        {"kind": "mixtral", "top": 1},
+        {"kind": "llama", "masked": True},
+        {"kind": "llama"},
     ],
     ids=["auxiliary loss", "experts", "masked", "dense"],
 )
-def test_the_warning_names_the_cause(options, expected, dtype, accumulate):
+def test_a_language_model_needs_no_declaration(options, dtype, accumulate):
     task = LanguageModel(dtype=dtype, **options)
-    warning = facts_of(task, weft.AllReduce(accumulate=accumulate), batch=8).findings.about_loss
-    assert expected in warning
-    assert bool(warning) == bool(expected)
+    findings = facts_of(task, weft.AllReduce(accumulate=accumulate), batch=8).findings
+    assert (findings.weighting.kind, findings.weighting.is_uneven) == ("labels", task.masked)
+    assert ("routers' auxiliary loss" in findings.about_loss, findings.is_divisible) == (task.aux, not task.aux)
+    assert not findings.warnings
 
 
 @pytest.mark.full
-@pytest.mark.parametrize("masked", [False, True])
-def test_a_declared_router_loss_hides_no_wrong_weight(masked):
-    task = LanguageModel("mixtral", "float32", aux=True, masked=masked)
-    task.loss_compares_examples = True
-    warnings = facts_of(task, weft.AllReduce(), batch=8).findings.warnings
-    assert ["is a mean, but not over examples" in text for text in warnings] == [True] * masked
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_router_loss_hides_no_wrong_weight(is_declared):
+    class ByRows(LanguageModel):
+        loss_compares_examples = is_declared
+
+        def num_examples(self, batch):
+            return len(batch[0])
+
+    assert "is a mean, but not over examples" in finding_about(ByRows("mixtral", "float32", True, True), batch=8)
+
+
+@pytest.mark.full
+def test_texts_that_attend_to_each_other_in_a_packed_row_need_use_cache():
+    class Packed(LanguageModel):
+        options = {}
+
+        def data(self):
+            return [{"input_ids": torch.randint(256, (6 + k % 5,)).tolist()} for k in range(32)], None
+
+        def collate(self, examples):
+            return pytest.importorskip("transformers").DataCollatorWithFlattening()(examples)
+
+        def loss(self, model, batch):
+            return model(**batch, **self.options).loss
+
+    task = Packed("llama", "float32")
+    assert "use_cache=False" in finding_about(task, batch=8)
+    task.options = {"use_cache": False}
+    assert facts_of(task, weft.AllReduce(), batch=8).findings.is_divisible

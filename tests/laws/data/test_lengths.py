@@ -324,7 +324,7 @@ QUICK = {"cluster": "inprocess", "steps": 1}
     ("task", "message"),
     [
         (Unmasked, "depends on the padding"),
-        (Uncounted, "Define num_examples"),
+        (Uncounted, "def num_examples"),
         (CoupledInTraining, "which examples are together"),
         (SlightlyUnmaskedInBfloat16, "depends on the padding"),
         (Gathering, "weft.gather needs"),
@@ -383,7 +383,7 @@ class MaskedUncounted(Masked):
 @pytest.mark.parametrize("seed", range(3))
 def test_a_random_collate_is_rejected_only_with_wrong_weights(tmp_path, seed):
     assert not run(Masked, "allreduce", tmp_path / "right", seed=seed, **QUICK)[1].warnings
-    with pytest.raises(Incompatible, match="Define num_examples"):
+    with pytest.raises(Incompatible, match="def num_examples"):
         run(MaskedUncounted, "single", tmp_path / "wrong", seed=seed, **QUICK)
 
 

@@ -125,7 +125,7 @@ def assert_trains_as_one_process(result, task):
 def first_values(folder):
     """Return the training loss and the logged value of the first step."""
     events = list(read_events(folder / "events.jsonl"))
-    losses = [loss for event in events for loss in event.values.get("losses", ())]
+    losses = [loss for event in events if event.kind in ("ticks", "loss") for loss in event.values.get("loss") or ()]
     logged = next(event.values["series"] for event in events if event.kind == "logged")
     return losses[0], *(values[0][1] for values in logged.values())
 
@@ -138,7 +138,7 @@ MICROBATCHES = {"allreduce": {"accumulate": 2}, "sharded": {"accumulate": 2}, "p
 def test_a_found_weight_equals_one_process_across_a_kill(task, pattern, tmp_path):
     settings = {"workers": 2, "pattern_options": MICROBATCHES[pattern], "save_every": 2, "eval_batch": 2, "restarts": 1}
     result, messages = run(task, pattern, tmp_path / "run", faults=[kill(rank=1, step=4)], **settings)
-    assert result.restarts == 1
+    assert "restarted" in messages.kinds
     assert_trains_as_one_process(result, task())
     note = {ClassWeights: "class weights", Summed: "adds up the gradients"}.get(task, "its number of labels")
     assert note in " ".join(messages.plan.notes)

@@ -20,6 +20,8 @@ pytestmark = pytest.mark.full
 class Cox(weft.Task):
     """The partial likelihood grows with the size of the batch. A larger one than ``room`` runs out of memory."""
 
+    depends_on_batch_division = True
+
     def __init__(self, room: int = 1000):
         self.room = room
 

@@ -231,18 +231,14 @@ def test_every_pattern_judges_the_failed_step(tmp_path, name):
 
 
 @pytest.mark.parametrize(
-    ("settings", "flag", "restarts"),
-    [({"fails_at": 2}, "-o accumulate=1", 1), (layout("pipeline"), "-o microbatches=1", 0)],
-    ids=["fitted", "pipeline"],
+    ("settings", "restarts"), [({"fails_at": 2}, 2), (layout("pipeline"), 1)], ids=["fitted", "pipeline"]
 )
 @pytest.mark.usefixtures("split_finely")
-def test_a_later_mismatch_warns_once(tmp_path, settings, flag, restarts):
+def test_a_later_mismatch_undoes_the_division(tmp_path, settings, restarts):
     result, warnings = run(CoupledLaterWithDropout, tmp_path, steps=20, **settings)
-    (warning,) = [text for text in warnings if "change the result" in text]
-    assert result.verified["differed"] == {"divided_batch": warning}
+    (warning,) = [text for text in warnings if "continues without the micro-batches" in text]
     assert warning.startswith("At step 16, CoupledLaterWithDropout.loss is ")
-    assert "on average for its" in warning
-    assert flag in warning
+    assert (result.steps, result.fitted, result.verified["differed"]) == (20, {}, {})
     assert count_restarts(tmp_path) == restarts
 
 

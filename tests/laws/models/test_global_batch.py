@@ -185,10 +185,9 @@ class NotGathered(GlobalMean):
 
 
 @pytest.mark.parametrize("task", [WrongTargets, ViewsGatheredTogether, NotGathered])
-@allow_warnings("depends on which examples", "calls weft.gather")
-def test_loss_that_depends_on_the_workers_warns(tmp_path, task):
-    _, messages = run(task, "allreduce", tmp_path, cluster="inprocess")
-    assert any("weft.gather" in text for text in messages.warnings)
+def test_loss_that_depends_on_the_workers_is_rejected(tmp_path, task):
+    with pytest.raises(weft.ConfigError, match=r"weft\.gather"):
+        run(task, "allreduce", tmp_path, cluster="inprocess")
 
 
 class Late(GlobalMean):

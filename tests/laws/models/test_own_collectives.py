@@ -5,7 +5,6 @@ import torch
 import torch.distributed as dist
 from tests.support.preflight import facts_of
 from tests.support.recipes import WIDTH, Recipe, assert_equals_plain_loop, run
-from tests.support.tiers import allow_warnings
 from torch import nn
 
 import weft
@@ -84,10 +83,9 @@ class Quantized(Recipe):
 
 
 @pytest.mark.multiprocess
-@allow_warnings("looks for a process group")
 def test_a_real_quantizer_needs_whole_batches(tmp_path):
-    (warning,) = run(Quantized, "sharded", tmp_path / "sharded", workers=2)[1].warnings
-    assert "finds none while the model is built" in warning
+    with pytest.raises(Incompatible, match="finds none while the model is built"):
+        run(Quantized, "sharded", tmp_path / "sharded", workers=2)
     result, messages = run(Quantized, "tensor", tmp_path / "tensor", workers=2)
     assert_equals_plain_loop(result, Quantized())
     assert not messages.warnings

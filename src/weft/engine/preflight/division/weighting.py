@@ -40,9 +40,14 @@ def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) 
             return checked
         failed.append(checked)
 
-    if trial.config.reduction == "auto" and any(is_summed(each.outcome) for each in failed):
-        return check(SUMMED)
-    return failed[0]
+    summed = next((each for each in failed if is_summed(each.outcome)), None)
+    if summed is None:
+        return failed[0]
+    if trial.config.reduction == "auto":
+        checked = check(SUMMED)
+        if is_acceptable(trial, checked.outcome):
+            return checked
+    return summed  # the user wants its mean, or it is a sum only in some steps
 
 
 def is_acceptable(trial: TriedTask, outcome: Outcome) -> bool:
