@@ -209,9 +209,9 @@ class Task(ABC):
     #: Set this if the datasets or transforms keep their own random generators, as MONAI's do, and your code reseeds
     #: them from a global generator for each example. They then no longer rule out loaders (see docs/loaders.md).
     reseeds_generators: ClassVar[bool] = False
-    #: Set this if ``loss`` compares the examples of a batch on purpose, as a Cox loss, in-batch negatives or a router's
-    #: load-balancing loss do. Weft then gives no warning about it, and never chooses micro-batches or unequal local
-    #: batches. Workers still divide each batch, so the result depends on their number (see docs/recipes.md).
+    #: Set this if ``loss`` compares the examples of a batch on purpose, as a Cox loss or in-batch negatives do. Weft
+    #: then accepts that, and never chooses micro-batches or unequal local batches. Workers still divide each batch, so
+    #: the result depends on their number (see docs/recipes.md).
     loss_compares_examples: bool = False
     #: Set this to accept any result that depends on how Weft divides a batch among workers and micro-batches, as it
     #: would under DistributedDataParallel. Otherwise, such a difference stops the run (see docs/verification.md).
@@ -262,7 +262,7 @@ class Task(ABC):
 
     @abstractmethod
     def loss(self, model: torch.nn.Module, batch: Any) -> torch.Tensor:
-        """Compute the mean loss of a batch.
+        """Compute the loss of a batch, as for a single process.
 
         Keep everything that is trained, or carried from step to step, in ``model``. This includes parameters of the
         loss itself and buffers such as a running mean. Weft synchronizes them across workers and saves them in
@@ -273,7 +273,8 @@ class Task(ABC):
             batch: A collated batch, already on the worker's device.
 
         Returns:
-            A scalar tensor that depends on the model's parameters. It must be the mean over the batch, not the sum.
+            A scalar tensor that depends on the model's parameters. It may be a mean or a sum over the examples, or a
+            cross-entropy's mean over its labels. Any other mean needs ``num_examples``.
 
         Example:
             def loss(self, model, batch):
@@ -447,8 +448,9 @@ class Task(ABC):
     def num_examples(self, batch: Any) -> float:
         """Count the items (examples, tokens or pixels) over which ``loss`` averages.
 
-        The count is the weight of this batch within the global batch. The default is the number of examples that were
-        collated. Override it if the loss averages over something else, such as non-padding tokens or class weights.
+        The count is the weight of this batch within the global batch. The default returns the number of examples that
+        were collated, and lets Weft find the denominator of a cross-entropy by itself. Override it for any other mean,
+        such as one that is masked by hand.
 
         Args:
             batch: A local batch or a micro-batch. In training, its tensors are on the CPU, so that counting does not
@@ -459,7 +461,7 @@ class Task(ABC):
 
         Example:
             def num_examples(self, batch):
-                return int((batch["labels"] != -100).sum())
+                return int(batch["mask"].sum())
         """
         count = recorded_examples(batch)
         if count is None:

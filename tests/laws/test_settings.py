@@ -558,6 +558,10 @@ TESTED_ELSEWHERE = {
         "test_bad_steps_are_named_and_then_skipped_as_in_a_plain_loop",
     ),
     "eval_batch": ("laws/memory/test_out_of_memory.py", "test_eval_batch_limits_every_validation_batch"),
+    "reduction": (
+        "laws/data_parallel/test_loss_weights.py",
+        "test_an_earlier_run_with_a_sum_prints_the_command_that_continues_it",
+    ),
     "loaders": ("laws/data/test_loaders.py", "test_two_workers_with_loaders_equal_a_plain_loop"),
     "hosts": ("clusters/hosts/test_hosts_faults.py", "test_a_run_survives_the_loss_of_a_host_and_its_disk"),
     "start_timeout_s": (

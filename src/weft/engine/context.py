@@ -126,7 +126,7 @@ class StepReport:
 
     Attributes:
         losses: The loss summed over each local batch, for the ranks whose gradients were averaged together.
-        weights: The ``Task.num_examples`` count of each of those local batches.
+        weights: The weight of each of those local batches.
         examples: The total number of examples that all ranks sampled in this step.
         own_examples: The examples that this process loaded, with ``own_elements`` tensor elements. Both are counted
             only under ``--pattern auto``.

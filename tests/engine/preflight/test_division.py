@@ -92,6 +92,13 @@ class TwoMeans(losses.Weighted):
         return {}
 
 
+class SelectedByHand(Regression):
+    """A small part often has no selected example, and so no loss."""
+
+    def loss(self, model, batch):
+        return (model(batch[0]) - batch[1])[batch[0][:, 0] > 0.3].square().mean()
+
+
 class RecordedSum(losses.Summed):
     def loss(self, model, batch):
         loss = super().loss(model, batch)
@@ -147,6 +154,7 @@ class ViewsFromCollate(Regression):
         (WeightedWithTrainingNoise, "def num_examples"),
         (LateSum, "progress.step = 5"),
         (SumInLastEpoch, SUM),
+        (SelectedByHand, "num_examples"),
         (Mispaired, "Gather each view"),
         (TwoMeans, "if it adds several means"),
     ],

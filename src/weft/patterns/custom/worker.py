@@ -28,7 +28,7 @@ class Worker:
         optimizer: This worker's own optimizer.
         seed: The run's seed, from which all workers can derive the same random numbers.
         step: The number of the current step, from 1. In ``setup``, it is the number of completed steps.
-        num_examples: The weight of this step's local batch, from ``Task.num_examples``. It may be 0.
+        num_examples: The weight of this step's local batch, such as its number of examples or labels. It may be 0.
         state: What the pattern keeps between steps: tensors, numbers, strings, and lists and dicts of those.
             Checkpoints include it.
     """

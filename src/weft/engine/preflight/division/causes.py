@@ -230,8 +230,8 @@ def coupling(trial: TriedTask, found: Comparison, may_add_means: bool) -> Failed
 
 def in_large_batch(trial: TriedTask, losses: str) -> Failed:
     return Failed(
-        f"{losses}{dependence(trial)}. Look for a term that selects or compares examples within a batch, and if it "
-        f"is intended, {DECLARE}.",
+        f"{losses}{dependence(trial)}. If it is a mean over selected examples, count those in "
+        f"num_examples(self, batch), and if it compares examples on purpose, {DECLARE}.",
         Cause.COUPLING,
     )
 

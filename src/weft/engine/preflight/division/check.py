@@ -13,6 +13,7 @@ import warnings
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
+from itertools import chain, takewhile
 
 from weft.engine.checks.divided_loss import halving_sizes
 from weft.engine.feed.host_counts import has_own_count
@@ -62,6 +63,7 @@ REPEATS = 8  # of a comparison that uses random numbers, which may have an effec
 GROSS = 0.05  # the smallest relative error to look for in a random loss
 PEAK_ACTIVATIONS = 1.5  # the memory of a backward pass with its temporaries, relative to the saved activations
 ZERO_LOSS = Inconclusive("the loss of a small batch is zero")
+NOT_FINITE = Inconclusive("the loss of a small batch is not finite")
 NO_ROOM = "two examples need more memory than one micro-batch"
 #: The t-statistic that counts as an error, by the number of samples. Noise exceeds each with a probability of 2e-5.
 CRITICAL_T = {8: 10.0, 16: 6.2, 32: 5.0}
@@ -159,7 +161,7 @@ class DivisionCheck:
 
     def _check_step(self) -> Outcome:
         outcome = self._check_small_batches()
-        if outcome not in (PASSED, ZERO_LOSS):
+        if outcome not in (PASSED, ZERO_LOSS, NOT_FINITE):
             return outcome
         return worst_outcome([outcome, self.whole.run(compared=self.size)])
 
@@ -210,7 +212,8 @@ class DivisionCheck:
             divisions += self.pool.divisions(max(size, min(largest, MAX_EXAMPLES)))
 
         outcomes: list[Outcome] = []
-        for division in dict.fromkeys(divisions):
+        spares = takewhile(lambda _: set(outcomes) <= {ZERO_LOSS, NOT_FINITE}, self.pool.spare_divisions(size))
+        for division in chain(dict.fromkeys(divisions), spares):
             is_small = len(division.whole) <= size
             if not is_small and self.passes.operations.computes_gradients:
                 break
@@ -250,7 +253,7 @@ class DivisionCheck:
             is_undefined = part.weight and not math.isfinite(part.loss)
             if is_undefined and len(examples) >= smallest and math.isfinite(found.whole.loss):
                 return causes.undefined(self.trial, len(examples))
-        return Inconclusive("the loss of a small batch is not finite")
+        return NOT_FINITE
 
     def _is_random(self, division: Division, found: Comparison) -> bool:
         may_vary = self.passes.sampling or self.trial.loading.is_batch_random

@@ -21,6 +21,7 @@ from weft.engine.preflight.trial_batches import probe_examples, probe_source, sp
 from weft.engine.preflight.tried_task import TriedTask
 
 CANDIDATES = 16
+SPARES = 6
 
 
 class Division(NamedTuple):
@@ -88,13 +89,20 @@ class ExamplePool:
     def divisions(self, size: int) -> Iterator[Division]:
         """Yield divisions of at most ``size`` examples, whose parts are as different as possible."""
         for pair in dict.fromkeys(self._unlike_pairs):
-            yield self._around(*pair, size)
+            yield self._around(*pair, size, self.candidates)
 
-    def _around(self, one: int, other: int, size: int) -> Division:
-        """Add candidates to a pair. The parts get different sizes, which exposes a wrong weight."""
+    def spare_divisions(self, size: int) -> Iterator[Division]:
+        """Yield divisions of other examples, for a loss that is zero or undefined for a part of the usual ones."""
+        for shift in range(0, len(self.candidates) - 1, 2)[:SPARES]:
+            others = self.candidates[shift + 2 :] + self.candidates[:shift]
+            one, other = sorted(self.candidates[shift : shift + 2], key=lambda k: self.lengths.get(k, 0))
+            yield self._around(one, other, size, others)
+
+    def _around(self, one: int, other: int, size: int, candidates: Sequence[int]) -> Division:
+        """Add ``candidates`` to a pair. The parts get different sizes, which exposes a wrong weight."""
         added: list[int] = []
         longest = self.lengths.get(other, 0)
-        for k in self.candidates:
+        for k in candidates:
             is_suitable = k not in (one, other) and self.lengths.get(k, 0) <= longest
             if is_suitable and len(added) < size - 2 and self.fits([one, other, *added, k]):
                 added.append(k)
