@@ -157,7 +157,6 @@ def test_a_language_model_needs_no_declaration(options, dtype, accumulate):
     findings = facts_of(task, weft.AllReduce(accumulate=accumulate), batch=8).findings
     assert (findings.weighting.kind, findings.weighting.is_uneven) == ("labels", task.masked)
     assert ("routers' auxiliary loss" in findings.about_loss, findings.is_divisible) == (task.aux, not task.aux)
-    assert not findings.warnings
 
 
 @pytest.mark.full

@@ -5,9 +5,9 @@ from __future__ import annotations
 from weft.engine.preflight.probes.global_batch import microbatch_flag, why_no_global_batch
 from weft.engine.preflight.request import RequestedRun
 from weft.engine.preflight.tried_task import TriedTask
+from weft.utils.manual_pages import first_sentences, with_page
 
 UNDIVIDED_PIPELINE = "The pipeline does not divide batches into micro-batches, so its stages wait for each other."
-CONFIRM_UNDIVIDED = "To confirm that, use -o microbatches=1."
 
 
 def dividers(trial: TriedTask, is_coupled: bool) -> list[str]:
@@ -71,3 +71,15 @@ def describe_declared(trial: TriedTask, subject: str) -> str:
 def has_idle_stages(run: RequestedRun) -> bool:
     """Return True if a coupled loss keeps the run's pipeline from choosing micro-batches."""
     return run.pattern.workload.chooses_microbatches(run.config.workers)
+
+
+def undivided_warning(finding: str, needs_count: bool = False) -> str:
+    """Return the warning about a pipeline that has chosen a single micro-batch because of ``finding``."""
+    remedy = "Define num_examples to allow them, or confirm" if needs_count else "Confirm"
+    text = f"{first_sentences(finding, 1)} {UNDIVIDED_PIPELINE} {remedy} this with -o microbatches=1."
+    return with_page(text, "pipeline")
+
+
+def depends_on_finding(trial: TriedTask) -> bool:
+    """Return True if a finding about the loss affects the run, or Weft's choices for it."""
+    return bool(dividers(trial, is_coupled=False)) or trial.pattern.workload.forms_own_batches

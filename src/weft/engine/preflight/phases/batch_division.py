@@ -84,7 +84,7 @@ def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
         weighting=runner.weighting,
         needs_fixed_validation=is_coupled and bool(trial.batches.validation) and not trial.global_batch.gathers,
     )
-    if isinstance(outcome, Failed):
+    if isinstance(outcome, Failed) and consequences.depends_on_finding(trial):
         results = with_difference(trial, results, outcome)
     elif is_intended:
         results = with_intended_comparison(trial, results)
@@ -106,10 +106,8 @@ def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
 def with_intended_comparison(trial: TriedTask, results: ProbeResults) -> ProbeResults:
     subject = f"{trial.name}.loss" if trial.declares_comparison else "The routers' auxiliary loss"
     note = consequences.describe_declared(trial, subject)
-    is_idle = consequences.has_idle_stages(trial)
-    is_relevant = is_idle or consequences.dividers(trial, is_coupled=True) or trial.pattern.workload.forms_own_batches
-    notes = [note, consequences.UNDIVIDED_PIPELINE] if is_idle else [note]
-    return replace(results, about_loss=note if is_relevant else "", notes=[] if trial.is_grouped else notes)
+    notes = [note, consequences.UNDIVIDED_PIPELINE] if consequences.has_idle_stages(trial) else [note]
+    return replace(results, about_loss=note if consequences.depends_on_finding(trial) else "", notes=notes)
 
 
 def with_difference(trial: TriedTask, results: ProbeResults, failure: Failed) -> ProbeResults:
@@ -128,8 +126,7 @@ def with_difference(trial: TriedTask, results: ProbeResults, failure: Failed) ->
         may_show = is_divided and not trial.is_private  # it would quote the data
         return replace(results, warnings=[check_warning(finding)], warns_of_loss=may_show)
     if response == "undivide":
-        text = f"{finding} {consequences.UNDIVIDED_PIPELINE} {consequences.CONFIRM_UNDIVIDED}"
-        return replace(results, warnings=[with_page(text, "pipeline")])
+        return replace(results, warnings=[consequences.undivided_warning(finding, shows_wrong_weights(failure))])
     if trial.is_private:
         return replace(
             results, notes=[f"{trial.name}.loss depends on which examples are together in a client's batch."]
@@ -148,7 +145,7 @@ def response_to(trial: TriedTask, failure: Failed) -> Literal["stop", "warn", "u
     if trial.is_grouped:  # the probe of the grouping rejects the task
         return "note"
     if trial.pattern.workload.trains_one_model:
-        return "stop" if parts else "undivide" if consequences.has_idle_stages(trial) else "note"
+        return "stop" if parts else "undivide"
 
     # Each worker or client trains a model on its own batches, so only its micro-batches can change its loss.
     if shows_comparison(failure):

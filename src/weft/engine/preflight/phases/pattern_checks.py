@@ -10,7 +10,7 @@ from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from weft.engine.checks.trial_pass import passes_for
 from weft.engine.facts import Facts
-from weft.engine.preflight.division.consequences import CONFIRM_UNDIVIDED, UNDIVIDED_PIPELINE, has_idle_stages
+from weft.engine.preflight.division.consequences import has_idle_stages, undivided_warning
 from weft.engine.preflight.optimizer import monitored_metric
 from weft.engine.preflight.outcome import Failed, attempt, finding_of
 from weft.engine.preflight.phases.checks import MICROBATCH_CHECKS, CheckRunner, MicrobatchBuffers
@@ -54,9 +54,8 @@ def without_harmful_microbatches(trial: TriedTask, runner: CheckRunner, facts: F
         outcome = attempt(partial(check.run, trial, runner), trial.is_private)
     if not (isinstance(outcome, Failed) and outcome.is_certain):
         return facts
-    text = f"{outcome.finding} {UNDIVIDED_PIPELINE} {CONFIRM_UNDIVIDED}"
     facts = facts.with_findings(couples_examples=True, about_microbatches=outcome.finding)
-    return facts.with_warnings(with_page(text, "pipeline"))
+    return facts.with_warnings(undivided_warning(outcome.finding))
 
 
 def check_schedule_metric(trial: TriedTask, facts: Facts) -> Facts:
