@@ -36,7 +36,7 @@ FULL = [
     "summed_loss,augmented,accumulate3,kill",
     "shifted_tokens,pipeline,workers3,accumulate3,kill",
     "ignored_labels,sharded,accumulate3,kill",
-    "class_weights,ps,accumulate3",
+    "class_weights,sharded,workers3,accumulate3,autocast_fp16",
     "declared_division,kill",
     "large_table,ps,accumulate3,recompute,to_allreduce",
     "large_table,ps_servers,stop",

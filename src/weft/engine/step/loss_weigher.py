@@ -105,7 +105,8 @@ class LossWeigher:
             weight = torch.where(value == 0, self.least, 1.0)
         else:
             weight = mean.denominator() / (examples * self.unit)
-            weight = weight.maximum(self.least * (value == value))  # NaN differs from itself
+            is_guarded = (weight == 0) & ~value.isnan()
+            weight = weight.masked_fill(is_guarded, self.least)
             if mean.class_weights is not None:
                 zero_unweighted_gradients(loss, weight)
         return loss, Correction(weight=weight.item() if weight.is_cpu else weight)
