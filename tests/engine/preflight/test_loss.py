@@ -157,6 +157,14 @@ def test_no_warning_for_correctly_weighted_or_random_losses(task: weft.Task) -> 
     assert told(task) == told(task, "float64") == ""
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(("task", "said"), [(Summed, ""), (Regression, "is not a sum"), (CountedSum, "not supported")])
+def test_a_declared_sum_is_verified(task, said):
+    finding = told(task(), reduction="sum")
+    assert said in finding
+    assert bool(finding) == bool(said)
+
+
 class WeightedWithPenalty(Weighted):
     def loss(self, model, batch):
         return super().loss(model, batch) + 1e-4 * model(batch[0]).bfloat16().square().mean().float()

@@ -116,6 +116,7 @@ class LossWeigher:
         if self._reads_graph:
             loss = forward()
             nodes = label_mean_nodes(loss)
+            self._reads_graph = len(nodes) == 1  # otherwise the loss has changed its form
             return loss, label_mean_of(nodes[0]) if nodes else None
 
         with LabelMeanCalls() as calls:

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from weft.engine.feed.host_counts import has_own_count
 from weft.engine.preflight.outcome import Cause, Failed, Outcome, shows_comparison
 from weft.engine.preflight.tried_task import TriedTask
+from weft.errors import Incompatible
 from weft.utils.run_origin import LossWeighting
 
 BY_EXAMPLES = LossWeighting()
@@ -29,7 +30,9 @@ def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) 
     if has_own_count(trial.task) or trial.is_private:
         return check(BY_EXAMPLES)
     if trial.config.reduction == "sum":
-        return check(SUMMED)
+        checked = check(SUMMED)
+        text = f"{trial.name}.loss is not a sum over the examples, which --reduction sum declares. Remove that option."
+        return checked if is_acceptable(trial, checked.outcome) else Checked(SUMMED, Failed(text))
 
     failed: list[Checked] = []
     for candidate in (*trial.step.weightings, BY_EXAMPLES):
@@ -48,6 +51,15 @@ def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) 
         if is_acceptable(trial, checked.outcome):
             return checked
     return summed  # the user wants its mean, or it is a sum only in some steps
+
+
+def check_reduction(trial: TriedTask) -> None:
+    """Raise Incompatible if ``--reduction sum`` cannot apply."""
+    if trial.config.reduction == "sum" and (has_own_count(trial.task) or trial.is_private):
+        why = "a private run" if trial.is_private else "a task with num_examples"
+        raise Incompatible(
+            f"--reduction sum is not supported, because {why} must have a mean loss. Remove that option."
+        )
 
 
 def is_acceptable(trial: TriedTask, outcome: Outcome) -> bool:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.preflight.division import consequences
-from weft.engine.preflight.division.weighting import describe_weighting, is_summed
+from weft.engine.preflight.division.weighting import check_reduction, describe_weighting, is_summed
 from weft.engine.preflight.outcome import (
     Cause,
     Failed,
@@ -48,6 +48,7 @@ def check_batch_division(
     Raises:
         Incompatible: If the run would not train the task's function, and the task does not accept that.
     """
+    check_reduction(trial)
     torch.set_num_threads(trial.threads.untimed)
     key = "" if trial.is_private else results_key(trial, runner, samples)
     probes = recorded
