@@ -186,6 +186,7 @@ class RunFinder:
     def _inspect(self, entry: str, earlier: RunContent, config: Config) -> RunContent:
         """Return the command's content from a short preflight, with the settings that let an ``earlier`` run fit."""
         session = self.session
+        config = replace(config, accepts_differences=True)  # the earlier run may have accepted them
         if earlier.fitted:
             with contextlib.suppress(ConfigError):
                 config = with_values(config, earlier.fitted)

@@ -61,7 +61,7 @@ class Scaled(Given):
         return F.mse_loss(model(x - model.means), y)
 
 
-def chosen(task: weft.Task, asked: str = "auto") -> tuple[Casting, str]:
+def chosen(task: weft.Task, asked: str = "auto", **options: Any) -> Casting:
     train, test = task.data()
     few = np.arange(8)
     return choose(
@@ -69,6 +69,7 @@ def chosen(task: weft.Task, asked: str = "auto") -> tuple[Casting, str]:
         task.model(),
         asked,
         lambda size: (BatchCollator(train, task).load(few[:size]), BatchCollator(test, task).load(few[:size])),
+        **options,
     )
 
 
@@ -90,19 +91,64 @@ MEANS = torch.zeros(6, dtype=F64)
     ],
 )
 def test_casts_no_more_than_it_must(task: weft.Task, casting: Casting) -> None:
-    assert chosen(task) == (casting, "")
-    assert chosen(task, "float64") == (Casting(dtype="float64"), "")
+    assert chosen(task) == casting
+    assert chosen(task, "float64") == Casting(dtype="float64")
 
 
-def test_warns_if_timestamps_are_cast_to_float32() -> None:
-    class Raw(Table):
-        def loss(self, model: nn.Module, batch: Any) -> Tensor:
-            times = torch.stack([batch["now"], batch["then"], *batch["x"].T[:4]], 1)
-            return F.mse_loss(model(times), batch["y"])
+class Centered(Regression):
+    """Computes ``features`` from float64 rows, and passes them to a float32 model."""
 
-    casting, said = chosen(Raw())
-    assert "Input now of Raw is float64, but is cast to float32 to match the model" in said
-    assert casting.inputs == ["y"]
+    def __init__(self, rows: Tensor, features: Any) -> None:
+        super().__init__()
+        self.rows, self.features = rows, features
+
+    def data(self) -> Any:
+        pairs = [(row, torch.ones(1)) for row in self.rows]
+        return pairs, pairs
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        return F.mse_loss(model(self.features(batch[0])), batch[1])
+
+
+UNIFORM = torch.rand(8, 6, dtype=F64, generator=torch.Generator().manual_seed(0))
+NOW = 1.75e9
+FIRST_COLUMN = torch.eye(6, dtype=F64)[0]
+YEARS = 3e7 * torch.arange(8, dtype=F64)[:, None]
+
+
+def first_centered(x: Tensor) -> Tensor:
+    return torch.cat([(x[:, :1] - NOW) / 60, x[:, 1:]], 1)
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        Centered(NOW + 60 * UNIFORM, lambda x: x),
+        Centered(NOW + 3600 * UNIFORM, lambda x: (x - NOW) / 3600),
+        Centered(UNIFORM + (NOW + 60 * UNIFORM) * FIRST_COLUMN, first_centered),
+        Centered(NOW + YEARS + 60 * UNIFORM, lambda x: (x - x[:, :1]) / 60),
+        Centered((NOW + 60 * UNIFORM) * (UNIFORM > 0.3), lambda x: (x - NOW) / 60 * (x > 0)),
+        Centered(47.1 + 1e-5 * UNIFORM, lambda x: (x - 47.1) * 1e5),
+    ],
+    ids=["raw", "an hour", "one column", "differences", "padded", "coordinates"],
+)
+def test_a_cast_that_destroys_an_input_is_rejected(task: weft.Task) -> None:
+    with pytest.raises(weft.TaskError, match=r"Input 0 of Centered is float64.*use --dtype float32"):
+        chosen(task)
+    assert chosen(task, "float32") == chosen(task, accepts_rounding=True) == Casting()
+
+
+@pytest.mark.parametrize(
+    "task",
+    [
+        Centered(1 + 1e-6 * UNIFORM, lambda x: x),
+        Centered(UNIFORM + (NOW + 60 * UNIFORM) * FIRST_COLUMN, lambda x: torch.cat([x[:, 1:], x[:, 1:2]], 1)),
+        Centered(NOW + 1e4 * UNIFORM, lambda x: (x - NOW + 1e7) / 3e7),
+    ],
+    ids=["the start of a fine grid", "an unused column", "the start of a year"],
+)
+def test_rounding_without_an_effect_is_accepted(task: weft.Task) -> None:
+    assert chosen(task) == Casting()
 
 
 def test_place_model_keeps_exempt_and_integer_dtypes() -> None:

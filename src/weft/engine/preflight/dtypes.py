@@ -3,14 +3,15 @@
 Plain PyTorch raises an error when a float64 input meets a float32 layer. Weft casts only the tensors that would cause
 such an error, to the dtype of most of the model's parameters. As a result, float64 timestamps stay exact, and float64
 NumPy data works with a float32 model. The preflight finds these tensors by running the task on a few examples.
-``--dtype`` skips the search and casts every floating-point tensor.
+It rejects a cast whose rounding changes what is trained. ``--dtype`` skips both, and casts every floating-point tensor.
 """
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -31,12 +32,19 @@ from weft.engine.model.batch_placement import (
     requested_casting,
 )
 from weft.engine.preflight.abridgement import Abridgement
+from weft.engine.tolerances import NOISE_MARGIN
+from weft.errors import TaskError
 from weft.task import Task
 from weft.utils.dtype_names import dtype_name
 
 PROBE_EXAMPLES = MAX_LIST_NAMES  # examples
 MAX_TRIALS = 40  # tensors that are still undecided after this many trials are cast
-MAX_RELATIVE_ROUNDING = 1e-3  # warn if the rounding error exceeds this fraction of a tensor's standard deviation
+MAX_RELATIVE_ROUNDING = 1e-3  # of the standard deviation of a tensor's values; more is tested for its effect
+MAX_GRADIENT_CHANGE = 3e-3  # that another rounding may cause, relative to the gradient's norm
+GRADIENT_SAMPLES = 1024  # per parameter
+HASH_FACTOR = 0x2545F4914F6CDD1D  # the sign of a product with it depends on all bits of the other factor
+
+Convert = Callable[[Tensor], Tensor]
 
 
 class Loss(nn.Module):
@@ -59,23 +67,27 @@ def choose(
     asked: str,
     batches: Callable[[int], tuple[Any, ...]],
     microbatch: int = PROBE_EXAMPLES,
-) -> tuple[Casting, str]:
-    """Decide which tensors to cast. Return the Casting and a precision warning, which is "" if there is none.
+    accepts_rounding: bool = False,
+) -> Casting:
+    """Decide which tensors to cast.
 
     Args:
         model: The model on its device, with the dtypes that the task gave it.
         asked: A dtype name, or "auto".
         batches: Returns a freshly collated training batch and one of each validation set, of up to the given size.
         microbatch: The size of the run's micro-batches.
+
+    Raises:
+        TaskError: A cast destroys a float64 tensor, and ``accepts_rounding`` is False.
     """
     if asked != AUTO:
-        return requested_casting(asked, model), ""
+        return requested_casting(asked, model)
     numbers = {n: t for n, t in (*model.named_parameters(), *model.named_buffers()) if t.is_floating_point()}
     abridgement = Abridgement.of(model)
     dtype = dominant_dtype(model)
     inputs: dict[str, Tensor] = {}
-    for batch in batches(PROBE_EXAMPLES):
-        inputs |= {n: t for n, t in floats_of(batch).items() if t.dtype != dtype}
+    for batch in batches(PROBE_EXAMPLES):  # of equal names, the training set's tensor counts
+        inputs |= {n: t for n, t in floats_of(batch).items() if t.dtype != dtype and n not in inputs}
     of_model = [n for n, t in numbers.items() if t.dtype != dtype and abridgement.count(n)]
     size = max(2, min(microbatch, PROBE_EXAMPLES))  # BatchNorm needs two examples
     if inputs and not inputs.keys() <= {n for batch in batches(size) for n in floats_of(batch)}:
@@ -84,9 +96,11 @@ def choose(
     name = dtype_name(dtype)
     kept = trial.largest_working_subset([*(("model", n) for n in of_model), *(("inputs", n) for n in inputs)])
     casting = casting_of(name, kept)
-    cut = {f"Input {n}": t for n, t in inputs.items() if n not in casting.inputs}
-    cut |= {f"Buffer or parameter {n}": numbers[n] for n in of_model if n not in casting.model}
-    return casting, precision_warning(task, cut, dtype)
+    if not accepts_rounding:
+        cut = {f"Input {n}".rstrip(): t for n, t in inputs.items() if n not in casting.inputs}
+        cut |= {f"Buffer or parameter {n}": numbers[n] for n in of_model if n not in casting.model}
+        check_rounding(trial, casting, cut)
+    return casting
 
 
 def dominant_dtype(model: nn.Module) -> torch.dtype:
@@ -162,38 +176,99 @@ class CastingSearch:
         casting = casting_of(dtype_name(self.dtype), kept)
         place = BatchPlacer(self.device, casting)
         train, *held_out = (place(batch, self.size) for batch in self.batches(self.size))
-        numbers = (*self.model.named_parameters(), *self.model.named_buffers())
-        cut = {
-            f"model.{n}": t.detach().to(dtype_of(casting)).requires_grad_(t.requires_grad)
-            for n, t in numbers
-            if t.is_floating_point() and t.dtype != self.dtype and n not in casting.model
-        }
         try:
             with isolated(self.model):
-                functional_call(Loss(self.task, self.model), cast(Any, cut), (train, held_out))
+                self._run(casting, train, held_out)
             return True
         except Exception as error:  # a dtype mismatch, or a task error that the trial step will report
             self.error = f"{type(error).__name__}: {error}"
             return False
 
+    def gradient_sample(self, casting: Casting, convert: Convert) -> Tensor:
+        """Return some elements of each gradient, if the tensors that are cast pass through ``convert`` first."""
+        with isolated(self.model):
+            train = ConvertingPlacer(self.device, casting, convert)(self.batches(self.size)[0], self.size)
+            self._run(casting, train, [], convert)
+            dense = (p.grad for p in self.model.parameters() if p.grad is not None and not p.grad.is_sparse)
+            return torch.cat([each.flatten()[:: each.numel() // GRADIENT_SAMPLES | 1].cpu() for each in dense])
 
-def precision_warning(task: Task, cut: Mapping[str, Tensor], dtype: torch.dtype) -> str:
-    """Return a warning if casting a float64 tensor in ``cut`` causes significant rounding, or "".
+    def _run(self, casting: Casting, train: Any, held_out: list[Any], convert: Convert = Tensor.detach) -> None:
+        numbers = (*self.model.named_parameters(), *self.model.named_buffers())
+        cut = {
+            f"model.{n}": convert(t.detach()).to(dtype_of(casting)).requires_grad_(t.requires_grad)
+            for n, t in numbers
+            if t.is_floating_point() and t.dtype != self.dtype and n not in casting.model
+        }
+        functional_call(Loss(self.task, self.model), cast(Any, cut), (train, held_out))
 
-    Rounding is measured against the tensor's standard deviation. For example, float32 represents Unix timestamps only
-    to about two minutes.
+
+class ConvertingPlacer(BatchPlacer):
+    def __init__(self, device: torch.device, casting: Casting, convert: Convert) -> None:
+        super().__init__(device, casting)
+        self.convert = convert
+
+    def tensor(self, tensor: Tensor, name: str) -> Tensor:
+        return super().tensor(tensor if name in self.kept else self.convert(tensor), name)
+
+
+def check_rounding(trial: CastingSearch, casting: Casting, cut: Mapping[str, Tensor]) -> None:
+    """Raise TaskError if float32 destroys a float64 tensor in ``cut``. It keeps a Unix time only to two minutes.
+
+    A cast to a narrower dtype than float32 is taken to be intentional, and is judged as one to float32.
     """
-    for name, tensor in cut.items():
-        if tensor.dtype != torch.float64:  # casting to a narrower model dtype is taken to be intentional
-            continue
-        numbers = tensor.detach().double().flatten()
-        error = float((numbers - numbers.float().double()).abs().max()) if len(numbers) else 0.0
-        spread = float(numbers.std(correction=0)) if len(numbers) else 0.0
-        if error > MAX_RELATIVE_ROUNDING * spread > 0:
-            kind = dtype_name(dtype)
-            return (
-                f"{name} of {type(task).__name__} is float64, but is cast to {kind} to match the model. This rounds "
-                f"it by {error:.3g} or more, while it varies by only {spread:.3g}. Take differences in float64 before "
-                "the model sees them, or use --dtype float64."
-            )
-    return ""
+    roundings = {name: Rounding.of(t) for name, t in cut.items() if is_dense_float64(t) and t.numel() > 1}
+    suspects = [name for name, rounding in roundings.items() if rounding.is_suspect]
+    if not suspects:
+        return
+    name = max(suspects, key=lambda each: roundings[each].error)
+    error, spread, _ = roundings[name]
+
+    # A few sorted examples may be closer to each other than the task needs to resolve, so measure the effect.
+    try:
+        expected = trial.gradient_sample(casting, Tensor.detach)
+        noise = (trial.gradient_sample(casting, Tensor.detach) - expected).norm()
+        change = (trial.gradient_sample(casting, rounded_differently) - expected).norm()
+    except Exception:  # the trial step will report it
+        return
+    is_merged = error >= 1 and error > 0.1 * spread > 0  # a saturated model would show no effect
+    if is_merged or change > max(MAX_GRADIENT_CHANGE * expected.norm(), NOISE_MARGIN * noise):
+        raise TaskError(
+            f"{name} of {type(trial.task).__name__} is float64, and would have to be cast to {casting.dtype} to match "
+            f"the model. That rounds it by up to {error:.3g}, which destroys the differences between its values. "
+            "Center it in float64 first, as in (x - mean).float(), or use --dtype float64. To accept the rounding, "
+            f"use --dtype {casting.dtype}."
+        )
+
+
+class Rounding(NamedTuple):
+    """What float32 does to a float64 tensor."""
+
+    error: float  # the largest one
+    spread: float  # the standard deviation of all values
+    is_suspect: bool  # the error is significant for all values, or for those along one dimension, such as a column
+
+    @classmethod
+    def of(cls, tensor: Tensor) -> Rounding:
+        values = tensor.detach().nan_to_num(0.0, 0.0, 0.0)
+        errors = (values - values.float()).abs()
+        is_suspect = bool(errors.max() >= 1)  # padding or missing values may inflate the spread
+        for dim in (tuple(range(values.dim())), *range(values.dim())):
+            spreads = values.std(dim, correction=0)
+            is_suspect |= bool(((errors.amax(dim) > MAX_RELATIVE_ROUNDING * spreads) & (spreads > 0)).any())
+        return cls(float(errors.max()), float(values.std(correction=0)), is_suspect)
+
+
+def is_dense_float64(tensor: Tensor) -> bool:
+    return tensor.dtype == torch.float64 and tensor.layout == torch.strided and not tensor.is_nested
+
+
+def rounded_differently(tensor: Tensor) -> Tensor:
+    """Round about half of the distinct float64 values to their farther neighbor in float32.
+
+    This separates values that a cast merges. Tensors of other dtypes are returned unchanged.
+    """
+    if not is_dense_float64(tensor):
+        return tensor
+    nearest = tensor.float()
+    is_moved = (tensor.view(torch.int64) * HASH_FACTOR < 0) & (nearest != tensor)
+    return nearest.nextafter((tensor - nearest).sign().float() * math.inf).where(is_moved, nearest)

@@ -128,11 +128,11 @@ def limiting_parameters(limit_bytes: float) -> Iterator[None]:
 
 def make_model(
     request: PreflightRequest, builder: ModelBuilder, data: Data, device: torch.device
-) -> tuple[nn.Module, Casting, str]:
+) -> tuple[nn.Module, Casting]:
     """Build and validate the task's model.
 
-    Return the model on ``device``, the Casting that it needs, and a precision warning ("" if there is none). The model
-    must match the saved one. The tensors that ``--init-matching`` exempts from that are listed in ``data.notes``.
+    Return the model on ``device``, and the Casting that it needs. The model must match the saved one. The tensors that
+    ``--init-matching`` exempts from that are listed in ``data.notes``.
     """
     task = request.task
     pattern = request.pattern
@@ -161,11 +161,11 @@ def make_model(
     limits = BatchLimits.of(request, model)
     batches = partial(first_batches, task, data, limits)
     with casting_precision(task, model, device, pattern), passes_for("dtypes"):
-        casting, rounded = choose(task, model, config.dtype, batches, limits.microbatch)
+        casting = choose(task, model, config.dtype, batches, limits.microbatch, config.accepts_differences)
     begin_phase("state")
     casting = replace(casting, model=sorted(Abridgement.of(model).extend(casting.model)))
     check_not_cast(model, casting, name)
-    return model, casting, rounded
+    return model, casting
 
 
 def casting_precision(

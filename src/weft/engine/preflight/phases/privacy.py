@@ -27,7 +27,7 @@ def find_carried_data(request: PreflightRequest, workspace: Workspace, setup: Da
     seed_everything(0)
     data = setup.data._replace(notes=[])
     with restoring_attributes(task):
-        model, casting, _ = make_model(request, workspace.builder, data, workspace.device)
+        model, casting = make_model(request, workspace.builder, data, workspace.device)
         batches = BatchLoader(data.train, task, workspace.device, casting)
     model_bytes = sum(p.nbytes for p in model.parameters())
     del model

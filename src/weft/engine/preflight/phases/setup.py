@@ -52,7 +52,6 @@ from weft.machine.resource_limits import MemoryLimits, memory_left, memory_limit
 from weft.task import Parameters, PerEpoch
 from weft.task_support.members import guarding_after_update
 from weft.task_support.progress import LENGTH_FIELDS, read_fields, set_progress
-from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Sample
 from weft.utils.run_record import RunRecord, plain_value
 from weft.utils.status import report_status
@@ -208,7 +207,7 @@ def prepare_model(request: PreflightRequest, workspace: Workspace, data: Data) -
     group_queries = set[str]()
     with recording_group_queries(group_queries):
         seed_model(request.config.seed)
-        model, casting, precision_warning = make_model(request, workspace.builder, data, workspace.device)
+        model, casting = make_model(request, workspace.builder, data, workspace.device)
         global_batch, norm_warning = plan_batch_norm(task, model, request.pattern, request.config)
         model = adapt_model(task, model, None, casting, global_batch)
         configs = ConfigChanges(model)
@@ -228,7 +227,7 @@ def prepare_model(request: PreflightRequest, workspace: Workspace, data: Data) -
         build=build,
         trainable_ratio=Abridgement.of(model).trainable_ratio,
         group_queries=group_queries,
-        warnings=[with_page(precision_warning, "data"), norm_warning],
+        warnings=[norm_warning],
     )
 
 
