@@ -181,6 +181,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     casting: Casting = Casting()
     casts_grouped_products: bool = False  # autocast covers them, and the task works with that
     has_batch_norm: bool = False  # in training mode
+    has_plain_batch_norm: bool = False  # one of those layers is no SyncBatchNorm
     experts: Mapping[str, int] = {}  # the number of experts in each module that stacks them
     initial_values: Mapping[str, str] = {}  # a digest of each entry of the new model's state dict
     layers: str = ""  # a digest of its modules and their settings
@@ -387,6 +388,18 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
         if self.global_batch.batch_norm == "global":
             features.append("SyncBatchNorm across workers")
         return features
+
+    @property
+    def has_local_batch_norm(self) -> bool:
+        """Whether a BatchNorm layer sees only the examples of its own worker."""
+        model = self.model
+        return model.has_plain_batch_norm or (model.has_batch_norm and self.global_batch.batch_norm == "local")
+
+    def batch_norm_notes(self, local_batches: int) -> list[str]:
+        """Return the plan's note about such a layer, if the run has one and several local batches."""
+        if local_batches == 1 or not self.has_local_batch_norm:
+            return []
+        return ["BatchNorm normalizes each local batch separately, so the result differs from a single process."]
 
     @cached_property
     def _decoded_family(self) -> dict[type, FamilyFacts]:

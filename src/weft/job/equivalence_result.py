@@ -180,7 +180,7 @@ def cause(equivalence: Equivalence, run: CheckedRun) -> str:
     rounding = ""
     if equivalence.tolerance >= base_tolerance("cpu", "float16"):
         rounding = " To rule out 16-bit rounding, repeat the check with --dtype float32 and without autocast."
-    if equivalence.agrees_by_shares and running:
+    if equivalence.agrees_by_shares and running and facts.has_local_batch_norm:
         piece = "micro-batch" if workload.num_stages(workers) > 1 else "local batch"
         return (
             "A single process matches the workers if it computes the local batches one by one, and the model has "

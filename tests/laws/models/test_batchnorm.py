@@ -10,15 +10,18 @@ import numpy as np
 import pytest
 import torch
 from tests.support.patterns.joining import events_of
+from tests.support.preflight import facts_of
 from tests.support.reference import Regression, distance, seed
 from tests.support.training import EQUAL, table_row, train
 from torch import Tensor, nn
 from torch.utils.data import IterableDataset, TensorDataset
 
 import weft
+from weft.config import Config, TaskRef
 from weft.data import Shards, partition
 from weft.data.sampler import Sampler
 from weft.data.seeding import key_int
+from weft.patterns.registry import PATTERNS
 
 pytestmark = pytest.mark.usefixtures("split_finely")
 
@@ -119,3 +122,42 @@ def test_padding_example_comes_from_the_same_partition() -> None:
     sampler = Sampler(TRAIN, TRAIN, 1, 3, 0, partition.parse("random"))
     own = sampler.next().indices.tolist()
     assert all(sampler.companion(index) in set(own) - {index} for index in own)
+
+
+class Stacked(Regression):
+    def __init__(self, *norms: type[nn.Module]) -> None:
+        super().__init__()
+        self.norms = norms
+
+    def model(self) -> nn.Module:
+        return nn.Sequential(nn.Linear(6, 8), *(norm(8) for norm in self.norms), nn.Linear(8, 8), nn.Linear(8, 1))
+
+
+class RunningMean(nn.Module):
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.register_buffer("mean", torch.zeros(width))
+
+    def forward(self, x: Tensor) -> Tensor:
+        self.mean.lerp_(x.detach().mean(0), 0.1)
+        return x
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("norms", "name", "workers", "expected"),
+    [
+        *(([nn.BatchNorm1d], name, 2, True) for name in ("allreduce", "sharded", "pipeline", "ps")),
+        *(([nn.SyncBatchNorm], name, 2, name == "ps") for name in ("allreduce", "sharded", "ps")),
+        *(([RunningMean], name, 2, False) for name in ("allreduce", "sharded", "ps", "localsgd", "gossip")),
+        ([nn.SyncBatchNorm, nn.BatchNorm1d], "allreduce", 2, True),
+        ([nn.BatchNorm1d], "allreduce", 1, False),
+    ],
+)
+def test_the_plan_mentions_only_a_batch_norm_that_is_not_synchronized(
+    norms: list[type[nn.Module]], name: str, workers: int, expected: bool
+) -> None:
+    pattern = PATTERNS[name]()
+    config = Config(task=TaskRef("none"), pattern=name, workers=workers, batch=16, steps=5)
+    notes = pattern.notes(facts_of(Stacked(*norms), pattern, workers=workers), config)
+    assert any("BatchNorm" in note for note in notes) == expected

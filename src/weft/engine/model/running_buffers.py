@@ -210,6 +210,6 @@ def batch_norm_statistics(model: nn.Module) -> set[str]:
     return {name for name, buffer in model.named_buffers() if id(buffer) in ids}
 
 
-def has_batch_norm(model: nn.Module) -> bool:
-    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
+def has_batch_norm(model: nn.Module, counts_sync: bool = True) -> bool:
+    kinds = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, *([nn.SyncBatchNorm] if counts_sync else []))
     return any(isinstance(module, kinds) and module.training for module in model.modules())

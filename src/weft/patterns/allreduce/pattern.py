@@ -363,11 +363,10 @@ class AllReduce(Pattern):
         ]
 
     def notes(self, facts: Facts, config: Config) -> list[str]:
-        result = []
+        result = facts.batch_norm_notes(config.workers)
         if facts.model.running:
             result.append(
-                "Running buffers (BatchNorm): each worker normalizes over its local batch. The statistics are "
-                "averaged at every step, weighted by examples. Integer buffers take the maximum."
+                "Running buffers are averaged at every step, weighted by examples. Integer buffers take the maximum."
             )
         if sparse := [p.name for p in facts.model.params if p.sparse]:
             result.append(

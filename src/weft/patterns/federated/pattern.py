@@ -285,12 +285,11 @@ class Federated(FederatedOptions):
             worst := describe_worst(of_first_set(facts.task.metric_goals, facts.task.sums))
         ):
             result.append(worst)
+        if facts.has_local_batch_norm:
+            result.append("BatchNorm normalizes each client's batches separately.")
         if facts.model.running and self.personal.rule != "norms":
-            rounding = ", and rounds the mean of integer buffers" if self.secure else ""
-            result.append(
-                "Running buffers (BatchNorm): each client normalizes with its own batches, and the server averages "
-                f"the statistics{rounding}."
-            )
+            rounding = ", which rounds the mean of integer buffers" if self.secure else ""
+            result.append(f"Running buffers are averaged by the server{rounding}.")
         if frozen := sum(not p.trainable for p in facts.model.params):
             result.append(f"{frozen} frozen parameter tensor(s) are neither sent nor trained.")
         return result

@@ -347,9 +347,7 @@ class Gossip(Pattern):
                 "the run would take."
             )
         if facts.model.running:
-            result.append(
-                "Running buffers (BatchNorm) are mixed like parameters. For integer buffers, the maximum is saved."
-            )
+            result.append("Running buffers are mixed like parameters. For integer buffers, the maximum is saved.")
         result.append(
             "Evaluation, checkpoints and the final model use the mean of all peers. During training, each peer "
             "continues from its own model."

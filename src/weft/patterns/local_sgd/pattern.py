@@ -230,9 +230,9 @@ class LocalSGD(LocalSGDOptions):
         if self.step_options.scales_loss and self.island < config.workers:
             result.append("With autocast=fp16, all workers exchange an overflow flag in every step, and wait for it.")
         if facts.model.running and self.is_streaming:
-            result.append("Running buffers (BatchNorm) are averaged once per period, for which the workers wait.")
+            result.append("Running buffers are averaged once per period, for which the workers wait.")
         elif facts.model.running:
-            result.append("Running buffers (BatchNorm) are averaged in each averaging round, weighted by examples.")
+            result.append("Running buffers are averaged in each averaging round, weighted by examples.")
         if any(p.sparse for p in facts.model.params):
             result.append("Sparse parameters are sent in full in each averaging round, like dense ones.")
         if frozen := sum(not p.trainable for p in facts.model.params):

@@ -283,11 +283,9 @@ class ParameterServer(ParameterServerOptions):
             result.append(
                 "Workers compute gradients on GPUs. Servers hold the parameters and run the optimizer on CPUs."
             )
+        result += facts.batch_norm_notes(config.workers)
         if facts.model.running:
-            result.append(
-                "Running buffers (BatchNorm): each worker normalizes with its local batch, and the first server "
-                "averages the statistics, weighted by examples."
-            )
+            result.append("Running buffers are averaged by the first server, weighted by examples.")
         if sparse := [p.name for p in facts.model.params if p.sparse]:
             result.append(f"Sparse gradients ({', '.join(sparse)}): workers pull and push only the rows that they use.")
         for name, line in TableFacts.of(facts).read_tables.items():

@@ -119,6 +119,7 @@ def model_facts(trial: TriedTask, setup: ModelSetup) -> ModelFacts:
         buffers=buffer_facts(trial),
         casting=setup.casting,
         has_batch_norm=has_batch_norm(trial.model),
+        has_plain_batch_norm=has_batch_norm(trial.model, counts_sync=False),
         experts=expert_counts(setup),
         initial_values=setup.initial_values,
         layers=setup.layers,

@@ -44,6 +44,7 @@ def describe_model(model: nn.Module) -> ModelFacts:
         ],
         buffers=buffers,
         has_batch_norm=has_batch_norm(model),
+        has_plain_batch_norm=has_batch_norm(model, counts_sync=False),
         experts={name: count_experts(module) for name, module in find_experts(model).items()},
     )
 

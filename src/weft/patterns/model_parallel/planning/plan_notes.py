@@ -9,7 +9,7 @@ from dataclasses import replace
 from weft.engine.facts import LARGE_BYTES, BuildFacts
 from weft.patterns.model_parallel.layout import DATA, EXPERTS, PIPELINE, SHARDED, TENSOR
 from weft.patterns.model_parallel.planning import offloading
-from weft.patterns.model_parallel.planning.facts import ShardingFacts, TensorFacts
+from weft.patterns.model_parallel.planning.facts import PipelineFacts, ShardingFacts, TensorFacts
 from weft.patterns.model_parallel.planning.forecast import axes_of, network_bytes, payload_bytes
 from weft.patterns.model_parallel.planning.model_split import DEFAULT_PIPELINE_OPTIONS, ModelSplit
 from weft.utils.formatting import format_bytes
@@ -141,16 +141,13 @@ def _initialization(split: ModelSplit) -> Iterator[str]:
 
 def _running_buffers(split: ModelSplit) -> Iterator[str]:
     layout = split.layout
-    if not split.facts.model.running or layout.shares == layout.pipeline == 1:
-        return
-    piece = "micro-batch" if layout.pipeline > 1 else "local batch"
-    text = (
-        f"Running buffers (BatchNorm): each {piece} is normalized separately, so the result differs from that of a "
-        "single process."
-    )
-    if layout.shares > 1:
-        text += (
-            " The statistics are averaged over local batches at every step, weighted by examples. Integer buffers "
-            "take the maximum."
+    facts = split.facts
+    if layout.pipeline == 1:
+        yield from facts.batch_norm_notes(layout.shares)
+    elif facts.has_local_batch_norm and (layout.shares > 1 or PipelineFacts.of(facts).microbatches > 1):
+        yield "BatchNorm normalizes each micro-batch separately, so the result differs from a single process."
+    if facts.model.running and layout.shares > 1:
+        yield (
+            "Running buffers are averaged over local batches at every step, weighted by examples. Integer buffers take "
+            "the maximum."
         )
-    yield text
