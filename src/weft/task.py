@@ -215,6 +215,9 @@ class Task(ABC):
     #: Set this to accept any result that depends on how Weft divides a batch among workers and micro-batches, as it
     #: would under DistributedDataParallel. Otherwise, such a difference stops the run (see docs/verification.md).
     depends_on_batch_division: bool = False
+    #: Set this if the training data may differ between processes or over time on purpose, as a live source or an
+    #: unseeded random generator does. Otherwise, such a difference stops the run (see docs/verification.md).
+    live_data: bool = False
     #: The ``torch.device`` on which this process computes. Weft sets it before it calls ``data``, so it is the CPU in
     #: ``__init__`` and outside a run. If the task has its own attribute or option of this name, Weft leaves that alone.
     device: Any = _Device()

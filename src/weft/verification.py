@@ -16,6 +16,8 @@ from weft.errors import CheckpointError, DataError, Incompatible, WeftError
 from weft.utils.manual_pages import first_sentences, with_page
 
 Outcome = Literal["checked", "repaired", "differed", "not_checked", "not_restored"]
+#: The attributes with which a task accepts a difference that would otherwise halt its run.
+Declaration = Literal["depends_on_batch_division", "live_data"]
 EPOCH_STEPS = 32  # shorter epochs are not all checked
 EARLY_STEPS = 256  # until this step, the distance between two comparisons doubles
 MAX_REASON = 80  # characters in a summary
@@ -67,7 +69,7 @@ class Check(enum.StrEnum):
 
 
 #: The checks whose mismatch makes training meaningless, with the error that stops the run. Any other mismatch gives a
-#: warning, because a task may be random by design or read a live source.
+#: warning. A check calls ``Verifier.halt`` instead for a confirmed difference that a task may intend.
 FATAL: Mapping[Check, type[WeftError]] = {
     Check.RESTORED_WEIGHTS: CheckpointError,
     Check.SHARED_BATCHES: DataError,
@@ -115,6 +117,10 @@ class Verifier:
         if check in FATAL and is_certain:
             raise FATAL[check](text)
         self._report(check, "differed", check_warning(text))
+
+    def halt(self, check: Check, text: str, unless: Declaration) -> None:
+        """Have the launcher save a checkpoint and end the run with the error ``text``, unless the task accepts that."""
+        self._emit("halt", check=check.value, text=text, declaration=unless)
 
     def _report(self, check: Check, outcome: Outcome, text: str) -> None:
         if (check, outcome) not in self._reported:

@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import torch
 from tests.generated.entries import Entry, Setting
-from torch.utils.data import BatchSampler, WeightedRandomSampler
+from torch.utils.data import BatchSampler, IterableDataset, WeightedRandomSampler
 
 from weft.data import Shards
 
@@ -206,6 +206,18 @@ class WithBatchSampler(WithWeightedSampler):
         return VaryingBatches()
 
 
+class LiveExamples(IterableDataset):
+    """Has a field that differs in each copy and each pass. No model reads it, so all oracles apply."""
+
+    def __iter__(self):
+        return ({"id": i, "receipt": random.SystemRandom().getrandbits(32)} for i in range(SMALL))
+
+
+class FromLiveSource(MapStyle):
+    examples = LiveExamples
+    live_data = True
+
+
 class FromShards(MapStyle):
     def source(self):
         return Shards(f"{self.folder}/*.npy", transform=lambda record: {"id": int(record)})
@@ -310,6 +322,14 @@ SOURCES = [
     Source("weighted_sampler", WithWeightedSampler, **SAMPLED),
     Source("batch_sampler", WithBatchSampler, **SAMPLED),
     Source("shards", FromShards, depends_on_readers=True),
+    Source(
+        "live",
+        FromLiveSource,
+        tags=("stream",),
+        is_repeatable=True,
+        never=("divided",),
+        flagged={"live": "other examples|different examples|loaded different batches"},  # docs/streams.md#live-data
+    ),
     Source("hf_table", FromTable, **HF),
     Source("hf_generator", FromJson, **HF),
     Source("wds_ordered", FromTars, **WDS),

@@ -130,6 +130,7 @@ class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_batch_random: bool = False  # building a batch from its examples samples random numbers
     calls_set_epoch: bool = False  # on a map-style training set
     why_in_worker: str = ""  # why loader processes cannot be used, if they cannot. A remedy is a second sentence.
+    advances_state: bool = False  # loading the same examples again gives others, or changes a generator or a counter
     saves_state: bool = False  # checkpoints hold each worker's ``DatasetState``
     counters: tuple[str, ...] = ()  # the paths in it that change when a batch is loaded again
     unsaved: str = ""  # a note on state of the data that checkpoints omit
@@ -137,6 +138,7 @@ class LoadingFacts(msgspec.Struct, frozen=True, kw_only=True):
     replays_epochs: bool = False  # a pass over the stream depends on the earlier ones, and no state_dict describes how
     is_stream_random: bool = False  # a Hugging Face stream draws from the global generators
     is_unrepeatable: bool = False  # each copy of the stream yields other examples
+    may_be_endless: bool = False  # such a stream has no known length, and the preflight did not reach its end
 
 
 class GlobalBatchFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -255,6 +257,7 @@ class TaskFacts(msgspec.Struct, frozen=True, kw_only=True):
     evaluates_with_gradients: bool = False  # it computes gradients during evaluation
     config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations
     compares_examples: bool = False  # it declares that its loss does, and does not gather them
+    declarations: Sequence[str] = []  # each ``Declaration`` that it sets, or all if the run accepts any difference
 
     @property
     def saves_state(self) -> bool:

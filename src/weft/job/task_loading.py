@@ -134,7 +134,7 @@ def _not_a_task(cls: type) -> TaskError:
 
 
 #: The attributes of a task that must be True or False.
-DECLARATIONS = ("loss_compares_examples", "depends_on_batch_division")
+DECLARATIONS = ("loss_compares_examples", "depends_on_batch_division", "live_data")
 #: The arguments that Weft passes to each task method.
 ARGUMENTS = {
     "model": (),

@@ -7,13 +7,15 @@ import random
 import pytest
 
 from weft.driver.supervision.distinct_batches import DistinctBatches
+from weft.engine.facts import LoadingFacts
 from weft.events import Event
 from weft.verification import BatchSchedule, Verifier
 
 
-def outcomes_of(parts, digest_of):
+def outcomes_of(parts, digest_of, advances_state=True):
     found = set()
-    batches = DistinctBatches(Verifier(lambda kind, outcome, **values: found.add(outcome)), parts, batch=parts)
+    verifier = Verifier(lambda kind, outcome="halt", **values: found.add(outcome))
+    batches = DistinctBatches(verifier, parts, parts, LoadingFacts(advances_state=advances_state))
     for count in range(12):
         for part in range(parts):
             values = {"part": part, "count": count, "digest": digest_of(part, count)}
@@ -28,8 +30,20 @@ def test_few_distinct_examples_raise_no_alarm_among_many_workers(kinds):
     assert outcomes_of(200, lambda part, count: generator.randrange(kinds)) == {"checked"}
 
 
-def test_one_pair_that_becomes_identical_is_found():
-    assert "differed" in outcomes_of(200, lambda part, count: (17 if part == 150 and count > 2 else part, count))
+@pytest.mark.parametrize(("advances_state", "expected"), [(True, "halt"), (False, "differed")])
+def test_one_pair_that_becomes_identical_is_found(advances_state, expected):
+    found = outcomes_of(200, lambda part, count: (17 if part == 150 and count > 2 else part, count), advances_state)
+    assert found == {"checked", expected}
+
+
+@pytest.mark.parametrize(("epoch", "expected"), [(0, "differed"), (1, "halt")])
+def test_a_stream_that_seemed_endless_stops_the_run_once_it_has_ended(epoch, expected):
+    found = []
+    verifier = Verifier(lambda kind, outcome="halt", **values: found.append(outcome))
+    batches = DistinctBatches(verifier, 2, 8, LoadingFacts(may_be_endless=True))
+    for part in range(2):
+        batches.on_event(Event(kind="batch", values={"part": part, "position": [epoch, 0], "sample": [str(part)]}))
+    assert found == [expected]
 
 
 @pytest.mark.parametrize(

@@ -248,10 +248,10 @@ class ChangesOffset(Tally):
 
 
 @pytest.mark.multiprocess
-def test_a_change_that_weft_cannot_see_is_reported_by_the_last_step(tmp_path):
+def test_a_change_that_weft_cannot_see_stops_the_run_by_the_last_step(tmp_path):
     (tmp_path / "offset").touch()
-    result, _ = train(tmp_path, lambda: ChangesOffset(lambda: Offset(tmp_path / "offset")), loaders=2)
-    assert "16 batches before it were not compared" in result.verified["repaired"]["loader_batches"]
+    with pytest.raises(weft.TaskError, match=r"trained on 16 batches since.*--loaders 0.*live_data = True"):
+        train(tmp_path, lambda: ChangesOffset(lambda: Offset(tmp_path / "offset")), loaders=2)
 
 
 @FULL

@@ -15,11 +15,12 @@ from tests.support.patterns.joining import events_of
 from tests.support.reference import Regression, distance, max_abs_difference
 from tests.support.tiers import allow_warnings
 from tests.support.training import EQUAL
+from tests.support.upgrades import store_as_format_1
 from torch.utils.data import IterableDataset, default_collate
 
 import weft
 from weft.engine.feed.loading.stream_feed import StreamFeed
-from weft.errors import Incompatible, MemberFailed
+from weft.errors import Incompatible, MemberFailed, TaskError
 from weft.finished_run.difference import final_parameters
 from weft.testing import raise_error
 
@@ -117,28 +118,104 @@ class IgnoresShard(Stream):
         return Stream(self.rows)
 
 
+class UnseededWithLength(Unseeded):
+    def __len__(self):
+        return SIZE
+
+
+class UnseededLater(Stream):
+    """Shuffles from the second epoch on, which the preflight does not read."""
+
+    def set_epoch(self, epoch):
+        self.order = random.SystemRandom().sample(self.rows, SIZE) if epoch else self.rows
+
+    def __iter__(self):
+        return iter(self.order)
+
+
+class Live(Stream):
+    def __iter__(self):
+        return (random.SystemRandom().choice(self.rows) for _ in count())
+
+
+class SharesGenerator(Regression):
+    """Each call of ``data`` gives another order, but the first one is the same in all workers."""
+
+    def __init__(self):
+        super().__init__()
+        self.generator = random.Random(0)
+
+    def data(self):
+        train, test = super().data()
+        return Stream([train[index] for index in self.generator.sample(range(SIZE), SIZE)]), test
+
+
+class DeclaresLiveData(Wrapping):
+    live_data = True
+
+
+class DeclaresDependence(Wrapping):
+    depends_on_batch_division = True
+
+
+IDENTICAL = "had identical batches.*set depends_on_batch_division = True"
+DIFFERENT = "copies of the training stream differ at example 0 of epoch {}.*Seed the stream.*set live_data = True"
+
+
 @pytest.mark.parametrize(
-    ("kind", "settings", "expected"),
+    ("kind", "settings", "message"),
     [
-        pytest.param(IgnoresIndex, {}, "differed", marks=pytest.mark.ci),
-        (IgnoresIndex, {"pattern": "localsgd"}, "differed"),
-        (IgnoresIndex, {"pattern": "gossip"}, "differed"),
-        (IgnoresIndex, {"pattern": "ps"}, "differed"),
-        (IgnoresShard, {"partition": "shards"}, "differed"),
-        (Unseeded, {}, "differed"),
-        (Unseeded, {"pattern": "ps"}, "differed"),
-        (Rows, {}, "checked"),
-        (Stream, {"pattern": "gossip"}, "checked"),
-        (TwoKinds, {"batch": 2}, "checked"),
-        (AllAlike, {}, "not_checked"),
-        (IgnoresIndex, {"workers": 1}, None),
+        pytest.param(IgnoresIndex, {}, IDENTICAL, marks=pytest.mark.ci),
+        (IgnoresIndex, {"pattern": "localsgd"}, IDENTICAL),
+        (IgnoresIndex, {"pattern": "gossip"}, IDENTICAL),
+        (IgnoresIndex, {"pattern": "ps"}, IDENTICAL),
+        (IgnoresShard, {"partition": "shards"}, IDENTICAL),
+        (Unseeded, {"steps": 2}, DIFFERENT.format(1)),
+        (Unseeded, {"pattern": "ps"}, DIFFERENT.format(1)),
+        (UnseededWithLength, {}, DIFFERENT.format(1)),
+        (UnseededLater, {}, DIFFERENT.format(2)),
+    ],
+    ids=lambda each: "" if isinstance(each, str) else None,
+)
+def test_ranks_that_read_the_wrong_examples_stop_the_run(tmp_path, kind, settings, message):
+    with pytest.raises(TaskError, match=message):
+        run(tmp_path, Wrapping(kind), **{"workers": 2, "steps": 10_000} | settings)
+    assert events_of(tmp_path, "saved")[-1].step < 10_000
+
+
+@pytest.mark.parametrize(
+    ("task", "settings", "expected"),
+    [
+        (Wrapping(Rows), {}, "checked"),
+        (Wrapping(Stream), {"pattern": "gossip"}, "checked"),
+        (Wrapping(TwoKinds), {"batch": 2}, "checked"),
+        (Wrapping(AllAlike), {}, "not_checked"),
+        (Wrapping(IgnoresIndex), {"workers": 1}, None),
+        (Wrapping(Unseeded), {"workers": 1}, None),
+        pytest.param(Wrapping(Live), {}, "differed", marks=pytest.mark.warns("harmless only if the stream is endless")),
+        pytest.param(SharesGenerator(), {"cluster": "local"}, "checked", marks=pytest.mark.multiprocess),
+        (DeclaresLiveData(Live), {}, "not_checked"),
+        (DeclaresLiveData(Unseeded), {}, "not_checked"),
+        (DeclaresDependence(IgnoresIndex), {}, "not_checked"),
     ],
 )
-@allow_warnings("had identical batches", "copies of the training stream differ")
-def test_ranks_that_divide_a_batch_are_compared(tmp_path, kind, settings, expected):
-    result = run(tmp_path, Wrapping(kind), **{"workers": 2, "steps": 16} | settings)
+def test_ranks_that_divide_a_batch_are_compared(tmp_path, task, settings, expected):
+    result = run(tmp_path, task, **{"workers": 2, "steps": 16} | settings)
+    assert result.steps == 16
     assert outcome(result, "distinct_batches") == expected
-    assert not events_of(tmp_path, "batch")
+    assert not events_of(tmp_path, "batch", "halt")
+
+
+@allow_warnings("stream yields other examples", "returns different examples", "earlier release")
+@pytest.mark.parametrize("is_old", [False, True])
+def test_a_stopped_run_continues_once_it_accepts_the_difference(tmp_path, is_old):
+    with pytest.raises(TaskError, match="live_data"):
+        run(tmp_path, Wrapping(Unseeded), workers=2, steps=4)
+    if is_old:
+        store_as_format_1(tmp_path)
+    task = Wrapping(Unseeded)
+    task.live_data = not is_old
+    assert weft.resume(tmp_path, task=task, steps=8).steps == 8
 
 
 def test_clients_reject_a_stream_before_its_length_matters(tmp_path):
@@ -252,11 +329,6 @@ class OwnGenerator(Stream):
 
     def __iter__(self):
         return iter(self.generator.sample(self.rows, self.generator.randint(100, SIZE)))
-
-
-class Live(Stream):
-    def __iter__(self):
-        return (random.SystemRandom().choice(self.rows) for _ in count())
 
 
 def resumed(folder, kind, step, **settings):

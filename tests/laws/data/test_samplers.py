@@ -214,8 +214,11 @@ def test_a_bad_step_is_skipped(runs, monkeypatch):
     assert distance(weights(result), train_plainly(Sampled("rest"), steps=5)) < EQUAL
 
 
-def test_workers_that_sample_differently_are_reported(runs):
-    assert "chose different batches by step 1." in runs.start("unseeded").verified["differed"]["distinct_batches"]
+def test_workers_that_sample_differently_stop_the_run(runs, monkeypatch):
+    with pytest.raises(weft.TaskError, match=r"chose different batches by step 1\..*live_data = True"):
+        runs.start("unseeded")
+    monkeypatch.setattr(Sampled, "live_data", True)
+    assert "live_data" in runs.start("unseeded").verified["not_checked"]["distinct_batches"]
 
 
 @pytest.mark.parametrize(

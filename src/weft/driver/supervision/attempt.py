@@ -11,6 +11,7 @@ import secrets
 import signal
 import time
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import msgspec
 
@@ -42,7 +43,7 @@ from weft.driver.supervision.resizing import Resizer
 from weft.driver.supervision.switcher import Switcher
 from weft.driver.supervision.watchdog import Watchdog
 from weft.engine.pattern import enumerate_processes
-from weft.errors import Interrupted, MemberFailed
+from weft.errors import Interrupted, MemberFailed, TaskError
 from weft.events import Event
 from weft.job.spec import WORK, Job
 from weft.report.run_log import RunLog
@@ -162,6 +163,7 @@ class Attempt:
         self.expendable_roles = {role.name for role in roles if role.tolerated}
         self.finished_at = math.inf  # when the lead worker exited successfully
         self.is_restarting = False
+        self.halt_text = ""  # the difference from a single process that ends the run
         self.is_leaving = False  # the gossip peers of other machines continue without this one
         self.replay_shown_at = -math.inf
         self.watchdog = Watchdog(
@@ -174,10 +176,13 @@ class Attempt:
         )
         self.is_watched = config.cluster != "inprocess"  # threads cannot be killed
         parts = prepared.pattern.workload.num_local_batches(config.workers)
-        self.batches = DistinctBatches(Verifier(run.log.emit), parts, config.batch)
+        self.batches = DistinctBatches(Verifier(self.emit), parts, config.batch, facts.loading)
 
     def supervise(self) -> FailedAttempt | None:
-        """Start all processes and wait for them to exit. Return a ``FailedAttempt`` on failure, and None otherwise."""
+        """Start all processes and wait for them to exit. Return a ``FailedAttempt`` on failure, and None otherwise.
+
+        Raises TaskError if a check has halted the run.
+        """
         run = self.run
         leader = run.prepared.pattern.leader(self.job.config.workers)
         self.log.begin_attempt(len(self.members), leader)
@@ -191,6 +196,8 @@ class Attempt:
             raise Interrupted(
                 f"Stopped immediately. Progress since the latest checkpoint is lost. Resume with: {run.resume_command}"
             )
+        if self.halt_text:
+            raise TaskError(f"{self.halt_text} The run keeps its checkpoints. Resume with: {run.resume_command}")
         if failure is None and run.is_over:
             self.batches.finish()
         if failure is None and not run.is_over:
@@ -242,6 +249,9 @@ class Attempt:
         if event.kind == "batch":
             self.batches.on_event(event)
             return
+        if event.kind == "halt":
+            self.halt(**event.values)
+            return
         if self.run.join_server is not None:
             self.run.join_server.on_event(event)
         if event.kind == "roster":
@@ -259,14 +269,29 @@ class Attempt:
             self.monitor.record.mark_replaced(event.member)
         self.restarts.on_event(event)
         self.run.saver.on_event(event)
-        if event.kind == "stopped" and self.is_restarting and not self.run.interrupts.count:
-            return  # the run itself does not stop
+        if event.kind == "stopped" and (self.is_restarting or self.halt_text) and not self.run.interrupts.count:
+            return  # the run itself continues or fails
         self.log.on_event(event)
         if event.kind == "ticks":
             self.run.advice.on_steps(self.run.prepared, self.run.session.host_names)
         if event.kind == "ticks" and self.failed_s is not None:
             self.log.emit("recovered", seconds=time.monotonic() - self.failed_s)
             self.failed_s = None
+
+    def emit(self, kind: str, **values: Any) -> None:
+        """Handle an outcome of the launcher's own check."""
+        if kind == "halt":
+            self.halt(**values)
+        else:
+            self.log.emit(kind, **values)
+
+    def halt(self, check: str, text: str, declaration: str) -> None:
+        """Let the workers save and stop at their next safe point, unless the task accepts the difference."""
+        if declaration in self.run.prepared.facts.task.declarations:
+            Verifier(self.log.emit).skipped(Check(check), f"The run accepts a difference under {declaration}.")
+        elif not self.halt_text:
+            self.halt_text = f"{text} If the difference is intended, set {declaration} = True on the task."
+            self.run.session.request_stop()
 
     def on_exit(self, exited: Exited) -> None:
         if exited.failed:

@@ -9,6 +9,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Hashable
 from typing import Any
 
+from weft.engine.facts import LoadingFacts
 from weft.events import Event
 from weft.utils.run_origin import Sample
 from weft.verification import Check, Verifier
@@ -16,6 +17,7 @@ from weft.verification import Check, Verifier
 KEPT_REPORTS = 64  # per local batch, which limits how far apart two workers may be
 MAX_SEQUENCE = 9
 SMALL_BATCH = 4
+OWN_COPIES = "Each worker takes its part of a batch from its own copy, so some examples are repeated and others missed."
 
 
 class DistinctBatches:
@@ -26,8 +28,9 @@ class DistinctBatches:
         batch: The global batch size.
     """
 
-    def __init__(self, verifier: Verifier, parts: int, batch: int) -> None:
+    def __init__(self, verifier: Verifier, parts: int, batch: int, loading: LoadingFacts) -> None:
         self.verifier = verifier
+        self.loading = loading
         self.limit = KEPT_REPORTS * parts
 
         # Equal batches are normal if the data has few distinct examples. Two workers draw the same n different batches
@@ -58,44 +61,59 @@ class DistinctBatches:
         other = self._other_with(tuple(report["position"]), report)
         if other is None:
             return
+        self._is_decided = True
         if Sample(*other["sample"]).equals(Sample(*report["sample"])):
-            self._decide("")
+            self.verifier.passed(Check.DISTINCT_BATCHES)
             return
         epoch, offset = report["position"]
-        self._decide(
-            f"The workers' copies of the training stream differ at example {offset:,} of epoch {epoch + 1}. Each "
-            "worker takes its part of a batch from its own copy, so some examples may be repeated and others missed. "
-            "Seed the stream, as in shuffle(seed=0), sort its files, and do not split it by rank."
-        )
+        found = f"The workers' copies of the training stream differ at example {offset:,} of epoch {epoch + 1}."
+        remedy = "Seed the stream, as in shuffle(seed=0), sort its files, and do not split it by rank."
+        if self.loading.may_be_endless and epoch == 0:  # parts of independent random streams make a valid batch
+            self.verifier.mismatch(
+                Check.DISTINCT_BATCHES,
+                f"{found} That is harmless only if the stream is endless and random, so set live_data = True on the "
+                f"task if it is. {remedy}",
+            )
+        else:
+            self.verifier.halt(Check.DISTINCT_BATCHES, f"{found} {OWN_COPIES} {remedy}", unless="live_data")
 
     def _compare_samplers(self, report: dict[str, Any]) -> None:
         """Compare the checksums of all global batches that two copies of the task's sampler have chosen so far."""
         other = self._other_with(report["sampled"], report)
         if other is None:
             return
+        self._is_decided = True
         if other["digest"] == report["digest"]:
-            self._decide("")
+            self.verifier.passed(Check.DISTINCT_BATCHES)
             return
-        self._decide(
-            f"The processes' copies of train_sampler chose different batches by step {report['sampled']:,}. Each "
-            "worker takes its part of a batch from its own copy, so some examples may be repeated and others missed. "
-            "Seed the sampler's generator or use a global one, and do not let it read values that differ between "
-            "processes, such as a worker's own losses."
+        self.verifier.halt(
+            Check.DISTINCT_BATCHES,
+            f"The processes' copies of train_sampler chose different batches by step {report['sampled']:,}. "
+            f"{OWN_COPIES} Seed the sampler's generator or use a global one, and do not let it read values that differ "
+            "between processes, such as a worker's own losses.",
+            unless="live_data",
         )
 
     def _compare_sequences(self, member: int, report: dict[str, Any]) -> None:
         other = self._other_with(report["count"], report)
         if other is not None and other["digest"] != report["digest"]:
-            self._decide("")
+            self._is_decided = True
+            self.verifier.passed(Check.DISTINCT_BATCHES)
 
         sequence = self._sequences[member]
         sequence.append(report["digest"])
-        if len(set(sequence)) == self.length and self._other_with(tuple(sequence), report):
-            self._decide(
-                f"Two workers had identical batches in {self.length} comparisons in a row, so they repeat each "
-                "other's work. Each worker has its own copy of the dataset, with the same state of any generator. "
-                "Select the example by its index, and a shard by its number, or sample with a global generator."
-            )
+        if len(set(sequence)) < self.length or not self._other_with(tuple(sequence), report):
+            return
+        self._is_decided = True
+        text = (
+            f"Two workers had identical batches in {self.length} comparisons in a row, so they repeat each other's "
+            "work. Each worker has its own copy of the dataset, with the same state of any generator. Select the "
+            "example by its index, and a shard by its number, or sample with a global generator."
+        )
+        if self.loading.advances_state or self.loading.is_stream:
+            self.verifier.halt(Check.DISTINCT_BATCHES, text, unless="depends_on_batch_division")
+        else:  # all examples of a step may be equal, in a single process too
+            self.verifier.mismatch(Check.DISTINCT_BATCHES, text)
 
     def _other_with(self, key: Hashable, report: dict[str, Any]) -> dict[str, Any] | None:
         """Return the first report with ``key``, if it is for another local batch."""
@@ -103,10 +121,3 @@ class DistinctBatches:
         if len(self._earliest) > self.limit:
             self._earliest.popitem(last=False)
         return earliest if earliest["part"] != report["part"] else None
-
-    def _decide(self, problem: str) -> None:
-        self._is_decided = True
-        if problem:
-            self.verifier.mismatch(Check.DISTINCT_BATCHES, problem)
-        else:
-            self.verifier.passed(Check.DISTINCT_BATCHES)

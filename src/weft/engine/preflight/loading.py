@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -20,8 +21,10 @@ from weft.engine.feed.loading.dataset_state import DatasetState
 from weft.engine.feed.loading.epochs import Epochs
 from weft.engine.feed.loading.open_stream import Cursor
 from weft.engine.feed.loading.stream_libraries import (
+    hugging_face_stages,
     indivisible_stage,
     is_hugging_face,
+    length_of,
     may_have_exact_state,
     name_of,
     without_prefetching,
@@ -46,6 +49,8 @@ from weft.utils.tracebacks import one_line
 PROBE_EXAMPLES = 4
 MAX_REWRITTEN_BYTES = 1 << 27  # of all workers together, because each receives the others' for a checkpoint
 STREAM_CHUNKS = 4
+END_CHUNK = 64  # examples
+END_SEARCH_S = 2.0
 HOW_TO_RESEED = "To use loaders, reseed every generator for each example, and set reseeds_generators = True on the task"
 
 
@@ -108,7 +113,7 @@ def probe_batches(task: Task, data: Data, config: Config, limits: BatchLimits, c
         if kept or not varying:  # or else one dataset continues a generator that only another one reseeds
             saved = kept
     has_state = bool(saved) or following != expected
-    facts: dict[str, Any] = {}
+    facts: dict[str, Any] = {"advances_state": has_state}
     if has_state:
         owner = abbreviate_names(list(saved)) or "a place that Weft cannot find"
         facts["why_in_worker"] = f"loading keeps its own state in {owner}"
@@ -207,8 +212,11 @@ def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
             f"{name} yields other examples each time that it is created, so workers and resumed runs repeat some "
             "examples and miss others. Seed it, as in shuffle(seed=0), and sort its files."
         )
+        if task.live_data or config.accepts_differences:
+            return facts
         if config.partition == DIVIDED and not indivisible_stage(stream):
-            raise DataError(facts["unsaved"])
+            raise DataError(f"{facts['unsaved']} If the difference is intended, set live_data = True on the task.")
+        facts["may_be_endless"] = max(config.workers, config.max_workers) > 1 and not is_finite(new_copy(), config.seed)
         return facts
 
     # Workers verify the state after each restore. This only spares them an attempt that is bound to fail.
@@ -219,6 +227,20 @@ def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
             facts["replays_stream"] = not is_savable(state) or restored != expected[1:]
     facts["replays_epochs"] = has_history and (state is None or facts["replays_stream"] or is_hugging_face(stream))
     return facts
+
+
+def is_finite(stream: Any, seed: int) -> bool:
+    """Return True if a stream is known to end. One without a length is read for a limited time to find out."""
+    if length_of(stream) is not None:
+        return True
+    if is_hugging_face(stream):  # it ends with its files, unless it repeats them
+        return not any(getattr(stage, "num_times", 0) is None for stage in hugging_face_stages(stream))
+    reader = StreamReader(stream, seed, END_CHUNK, uses_state=False)
+    deadline = time.monotonic() + END_SEARCH_S
+    with suppress(Exception):  # training reports it, if it ever reads that example
+        while reader.cursors and time.monotonic() < deadline:
+            reader.pull()
+    return not reader.cursors
 
 
 def is_savable(state: Any) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import get_args
 
 from weft.config import Config
 from weft.data.shards import Index
@@ -12,6 +13,7 @@ from weft.engine.pattern import Pattern
 from weft.task import Task
 from weft.utils.arithmetic import ceil_div
 from weft.utils.run_origin import ProbeResults
+from weft.verification import Declaration
 
 
 @dataclass(frozen=True)
@@ -29,6 +31,11 @@ class RequestedRun:
     @property
     def is_private(self) -> bool:
         return self.pattern.workload.has_private_data
+
+    @property
+    def declarations(self) -> list[str]:
+        """The declarations with which the task accepts differences from a single process."""
+        return [name for name in get_args(Declaration) if self.config.accepts_differences or getattr(self.task, name)]
 
     @property
     def num_local_batches(self) -> int:

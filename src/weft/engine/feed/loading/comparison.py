@@ -70,9 +70,14 @@ class BatchComparison:
             text += " A loader cannot use the worker's connections. Connect on first use, and in an attribute."
         else:
             text += " Loading may depend on the process, or on a file or value that changes during training."
-            if earlier > 0:
-                text += f" The {earlier} batches before it were not compared, so use --loaders 0 to rule out old ones."
         self.verifier.repaired(Check.LOADER_BATCHES, text)
+        if earlier > 0 and not is_suspect and self.name == "training":
+            self.verifier.halt(
+                Check.LOADER_BATCHES,
+                f"A loader returned an outdated or wrong batch, and the run has trained on {earlier} batches since "
+                "the previous comparison. Loaders do not see all changes to the data. Start again with --loaders 0.",
+                unless="live_data",
+            )
         return False
 
     def _is_random(self, load: Callable[[], Any], expected: str) -> bool:

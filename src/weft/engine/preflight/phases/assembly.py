@@ -90,6 +90,7 @@ def assemble_facts(
             evaluates_with_gradients=evaluation.with_gradients,
             config_changes=training.config_changes,
             compares_examples=trial.declares_comparison,
+            declarations=trial.declarations,
         ),
         optimizer=optimizer_facts(trial, optimizer, state_bytes, measured.momentum, workspace.worker_device),
         profile=StepProfile(
