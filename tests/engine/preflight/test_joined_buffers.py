@@ -14,7 +14,7 @@ from torch import Tensor, nn
 import weft
 from weft.engine.facts import Casting
 from weft.engine.feed.batches import BatchLoader
-from weft.engine.model.parameters import gradient_hook_warning, max_norm_warning, sync_batch_norm_warning
+from weft.engine.model.parameters import sync_batch_norm_warning
 from weft.engine.preflight.outcome import finding_of
 from weft.engine.preflight.probes.buffer_averaging import probe_buffer_averaging
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, trace_data_flow
@@ -78,14 +78,6 @@ def test_warning_names_buffers_that_cannot_be_averaged(how: str, named: str) -> 
     )
     assert (f"writes to buffer {named!r} of" in said) if named else not said
     assert all(torch.equal(t, before[name]) for name, t in model.state_dict().items())
-
-
-def test_gradient_hooks_and_max_norm_warn_only_with_several_workers() -> None:
-    model = nn.Sequential(nn.Embedding(4, 8, max_norm=0.5), nn.Linear(8, 1))
-    model[1].register_full_backward_hook(lambda module, given, taken: (given[0] / given[0].norm(),))
-    assert "gradient of '1' in Task's model" in gradient_hook_warning(model, "Task", 2)
-    assert "'0' of Task's model has max_norm=0.5" in max_norm_warning(model, "Task", 2)
-    assert gradient_hook_warning(model, "Task", 1) == max_norm_warning(model, "Task", 1) == ""
 
 
 def test_sync_batch_norm_that_does_not_synchronize_warns() -> None:

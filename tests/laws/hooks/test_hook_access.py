@@ -243,16 +243,14 @@ class WritesLocalStatistic(Recipe):
         pytest.param("data_sharded", "cuda", marks=pytest.mark.gpus(4)),
     ],
 )
-@allow_warnings("have different values", "changes self.load")
-def test_different_buffers_and_frozen_parameters_warn_once(tmp_path, name, device):
-    result, messages = run(WritesLocalStatistic, name, tmp_path, device=device)
-    text = result.verified["differed"]["equal_replicas"]
-    assert all(part in text for part in ("After step 7", "balance", "1.down.bias"))
-    assert messages.warnings.count(text) == 1
+@allow_warnings("changes self.load")
+def test_different_buffers_and_frozen_parameters_stop_the_run(tmp_path, name, device):
+    with pytest.raises(weft.TaskError, match=r"After step 7.*1\.down\.bias.*balance.*depends_on_batch_division"):
+        run(WritesLocalStatistic, name, tmp_path, device=device)
 
 
 class WritesAveragedStatistic(WritesLocalStatistic):
-    """Follows the warning's advice, and has other buffers that must not cause one."""
+    """Follows the error's advice, and has other buffers that must not cause one."""
 
     norm = nn.BatchNorm1d
 

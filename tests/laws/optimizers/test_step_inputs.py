@@ -121,9 +121,11 @@ def test_a_random_step_is_rejected_for_replicated_shards() -> None:
         prepare(Task(), Mesh(data=2, sharded=1), workers=2)
 
 
-def test_warns_when_replicas_diverge_later(tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match="the workers' models differ"):
-        train(tmp_path, "loss, later", AllReduce(), steps=20)
+def test_replicas_that_diverge_later_stop_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with pytest.raises(WeftError, match=r"After step 8, the workers' models differ.*depends_on_batch_division"):
+        train(tmp_path / "stopped", "loss, later", AllReduce(), steps=20)
+    monkeypatch.setattr(Task, "depends_on_batch_division", True)
+    train(tmp_path / "declared", "loss, later", AllReduce(), steps=20)
 
 
 class HalvesLearningRate(Task):
@@ -143,8 +145,8 @@ class HalvesLearningRate(Task):
 
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("pattern", [AllReduce(shared_step="on"), Sharded()], ids=lambda p: p.name)
-def test_warns_about_diverging_learning_rates_with_a_sharded_optimizer(tmp_path: Path, pattern: Pattern) -> None:
-    with pytest.warns(UserWarning, match="the workers' learning rates.* differ"):
+def test_diverging_learning_rates_stop_a_run_with_a_sharded_optimizer(tmp_path: Path, pattern: Pattern) -> None:
+    with pytest.raises(WeftError, match=r"the workers' learning rates.* differ"):
         weft.run(
             HalvesLearningRate(),
             pattern=pattern,

@@ -11,11 +11,9 @@ import torch
 from weft.comm.complex_values import as_real
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.step.exchange import WorkerModel
-from weft.errors import TaskError
-from weft.utils.manual_pages import with_page
+from weft.verification import Check
 
 SAMPLES = 64  # elements sampled from each parameter
-EARLY_UPDATES = 2  # divergence within this many updates is an error, because stopping loses little work
 TOLERANCE_EPS = 100  # the tolerance in machine epsilons, since processors round differently
 
 
@@ -35,7 +33,6 @@ class DivergenceCheck:
         self.has_copy = has_copy
         self.first_step = replica.step
         self.size = 0.0  # the sum of absolute values in the checksum, which scales the tolerance
-        self.has_warned = False
 
     def is_due(self) -> bool:
         updates = self.replica.step - self.first_step
@@ -59,36 +56,22 @@ class DivergenceCheck:
         return float(numbers.sum())
 
     def compare(self, sums: Sequence[float]) -> None:
-        """Compare the checksums of all ranks.
-
-        A mismatch within the first ``EARLY_UPDATES`` updates raises TaskError. A later mismatch emits one warning.
-        """
+        """Compare the checksums of all ranks, and halt the run if they differ."""
         rounding = max(torch.finfo(p.dtype).eps for p in self.replica.params.values()) if self.has_copy else 1e-12
         spread = max(sums) - min(sums)
-        if (
-            not self.is_due()
-            or self.has_warned
-            or not math.isfinite(spread)
-            or spread <= TOLERANCE_EPS * rounding * self.size
-        ):
+        if not self.is_due() or not math.isfinite(spread) or spread <= TOLERANCE_EPS * rounding * self.size:
             return
         replica = self.replica
-        updates = self.replica.step
         what = "models differ" if self.has_copy else "learning rates or other optimizer options differ"
-        text = (
-            f"After step {updates}, the workers' {what}, although all workers had the same gradients. The optimizer "
-            f"({type(replica.optimizer).__name__}), its hooks, the schedule or the loss may depend on something that "
-            "differs between workers, such as the local loss, a clock or a separate random generator. The model may "
-            "also modify its parameters based on the local batch (max_norm, or a layer initialized from its first "
-            "batch)."
+        replica.ctx.verifier.halt(
+            Check.EQUAL_REPLICAS,
+            f"After step {replica.step}, the workers' {what}, although all workers had the same gradients. The "
+            f"optimizer ({type(replica.optimizer).__name__}), its hooks, the schedule or the loss may depend on "
+            "something that differs between workers, such as the local loss, a clock or a separate random generator. "
+            "The model may also modify its parameters based on the local batch. Make the update depend only on the "
+            "gradients and the step count, or use --workers 1.",
+            unless="depends_on_batch_division",
         )
-        if updates - self.first_step <= EARLY_UPDATES:
-            raise TaskError(
-                f"{text} Make the update depend only on the gradients and the step count, or use --workers 1."
-            )
-        self.has_warned = True
-        if replica.ctx.rank == 0:
-            replica.ctx.emit("warning", text=with_page(text, "verification"))
 
 
 def numeric_options(options: Mapping[str, Any]) -> Iterator[float]:

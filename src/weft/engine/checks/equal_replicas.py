@@ -12,6 +12,7 @@ from torch import Tensor
 from weft.comm.complex_values import as_real
 from weft.comm.link import Link
 from weft.engine.checks.divergence import TOLERANCE_EPS
+from weft.engine.model.parameters import embeddings_with_max_norm
 from weft.engine.model.running_buffers import saved_buffers
 from weft.engine.step.exchange import WorkerModel
 from weft.utils.name_lists import abbreviate_names
@@ -22,7 +23,7 @@ MAX_TOLERANCE = 0.01  # in half precision, TOLERANCE_EPS would hide almost any d
 
 
 class ReplicaComparison:
-    """Warns if the workers' copies of a tensor differ at the end of a step.
+    """Halts the run if the workers' copies of a tensor differ at the end of a step.
 
     Each worker computes an interval around its checksum of each tensor. The copies are equal if the intervals overlap.
 
@@ -42,6 +43,8 @@ class ReplicaComparison:
             names -= worker.running.keys()  # the step has just synchronized them
         elif shard_copies is not None:
             names |= set(worker.names)  # DivergenceCheck does not sample a split model
+        # Each worker renormalizes a frozen row when it first looks it up, which gives all of them the same result.
+        names -= {f"{name}.weight".lstrip(".") for name in embeddings_with_max_norm(worker.model)}
         self.names = sorted(names) if worker.link.world > 1 else []
         self.shard_links = [shard_copies(name) for name in self.names] if shard_copies else []
 
@@ -64,7 +67,8 @@ class ReplicaComparison:
         are_disjoint = (lower > -negated_upper).any(0).tolist()
         differing = [name for name, differs in zip(self.names, are_disjoint, strict=True) if differs]
         if differing:
-            worker.ctx.verifier.mismatch(Check.EQUAL_REPLICAS, describe_mismatch(differing, worker.step))
+            text = describe_mismatch(differing, worker.step)
+            worker.ctx.verifier.halt(Check.EQUAL_REPLICAS, text, unless="depends_on_batch_division")
         elif of_full_tensors.isfinite().any() or of_shards.isfinite().any():
             worker.ctx.verifier.passed(Check.EQUAL_REPLICAS)
 

@@ -94,27 +94,17 @@ def hooked_parameter(model: nn.Module) -> str:
     return ""
 
 
-def gradient_hook_warning(model: nn.Module, who: str, workers: int) -> str:
-    """Return a warning if a gradient hook would see only local gradients, or ""."""
-    if workers == 1:
-        return ""
-    hooked = next(
-        (n or "the model" for n, m in model.named_modules() if m._backward_hooks or m._backward_pre_hooks), ""
-    )
-    if not (name := hooked_parameter(model) or hooked):
-        return ""
-    return (
-        f"A hook on the gradient of {name!r} in {who}'s model sees each worker's local gradient before averaging. A "
-        "hook that clips or normalizes therefore behaves differently than in a single process. Use -o clip_norm= to "
-        "clip the averaged gradient."
-    )
+def embeddings_with_max_norm(model: nn.Module) -> dict[str, nn.Embedding | nn.EmbeddingBag]:
+    return {
+        name: module
+        for name, module in model.named_modules()
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None
+    }
 
 
 def max_norm_warning(model: nn.Module, who: str, workers: int) -> str:
-    if workers <= 1:
-        return ""
-    for name, module in model.named_modules():
-        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm is not None:
+    for name, module in embeddings_with_max_norm(model).items():
+        if workers > 1:
             return (
                 f"{name!r} of {who}'s model has max_norm={module.max_norm:g}. Each worker renormalizes only the rows "
                 "that its local batch looks up, which differs from a single process. Normalize the rows where they "

@@ -37,6 +37,7 @@ from weft.engine.preflight.phases.setup import (
 )
 from weft.engine.preflight.phases.timing import add_first_pass, add_timings
 from weft.engine.preflight.phases.training import plan_batches, try_training
+from weft.engine.preflight.probes.local_updates import check_local_updates
 from weft.engine.preflight.probes.own_collectives import recording_group_queries
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import check_sampler_allowed
@@ -143,6 +144,7 @@ def collect_facts(request: PreflightRequest, workspace: Workspace) -> Facts:
         mark_start("timing a step")
         facts = add_timings(trial, training.stepper, facts)
     facts = add_resumed_lr(trial, setup, facts, request.resume_step)
+    facts = check_local_updates(trial, facts, data.length.steps)
     facts = facts.with_warnings(*checks.run(trial, DESTRUCTIVE_CHECKS))
     facts = facts.with_unchecked(checks.unchecked())
     return add_learning_rate(trial, setup, facts)

@@ -12,7 +12,6 @@ from torch import nn
 
 from weft.engine.facts import LoadingFacts
 from weft.engine.model.huggingface_meta import export_warning, huggingface_meta
-from weft.engine.model.parameters import gradient_hook_warning, max_norm_warning
 from weft.engine.model.running_buffers import BufferWriteDetector, batch_norm_statistics
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.block_options import recomputed_bytes
@@ -280,10 +279,6 @@ def setup_warnings(trial: TriedTask, earlier: list[str], worker_device: torch.de
     by_page: dict[str, Iterable[str]] = {
         "recipes": [*earlier, trial.evaluation.warning],
         "troubleshooting": [eval_mode_warning(model, name)],
-        "equivalence": [
-            gradient_hook_warning(model, name, trial.num_local_batches),
-            max_norm_warning(model, name, trial.num_local_batches),
-        ],
         "pretrained": [export_warning(huggingface_meta(model))],
         "data": dict.fromkeys(trial.batches.data.warnings),
         "mixed_precision": half_precision_warnings(
