@@ -328,7 +328,10 @@ SOURCES = [
         tags=("stream",),
         is_repeatable=True,
         never=("divided",),
-        flagged={"live": "other examples|different examples|loaded different batches"},  # docs/streams.md#live-data
+        flagged={  # docs/streams.md#live-data
+            "live": "other examples|different examples|loaded different batches",
+            "loaders2": "starts no processes",
+        },
     ),
     Source("hf_table", FromTable, **HF),
     Source("hf_generator", FromJson, **HF),
