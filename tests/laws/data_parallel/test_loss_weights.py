@@ -291,8 +291,8 @@ class TwoMeansLater(Labeled):
 
 def test_a_found_weight_is_checked_again_during_the_run(tmp_path):
     with pytest.raises(weft.WeftError, match=f"At step {STEPS - 1},.*depends_on_batch_division"):
-        run(TwoMeansLater, "allreduce", tmp_path / "run", workers=2, batch=8, save_every=1)
-    assert (tmp_path / "run" / "checkpoints" / f"step-{STEPS - 2:08d}").exists()
+        run(TwoMeansLater, "allreduce", tmp_path / "run", workers=2, batch=8, save_every=0)
+    assert list((tmp_path / "run").glob("checkpoints/step-*"))
 
 
 def test_a_pipeline_undoes_its_micro_batches_during_the_run(tmp_path):

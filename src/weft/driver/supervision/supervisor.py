@@ -151,7 +151,7 @@ def log_preflight_checks(prepared: Prepared, log: RunLog) -> None:
     if facts.findings.is_divisible and Check.DIVIDED_BATCH not in facts.findings.unchecked:
         verifier.passed(Check.DIVIDED_BATCH)
     elif facts.findings.warns_of_loss:  # the log does not repeat that warning
-        verifier.mismatch(Check.DIVIDED_BATCH, facts.findings.about_loss, is_certain=False)
+        verifier.mismatch(Check.DIVIDED_BATCH, facts.findings.about_loss)
     if facts.findings.about_validation:
         verifier.mismatch(Check.VALIDATION_BATCHES, facts.findings.about_validation)
     for name, why in facts.findings.unchecked.items():

@@ -27,7 +27,7 @@ from weft.machine.resource_usage import PeakMemory
 from weft.resilience.failure_policy import ChangedLoss
 from weft.utils.manual_pages import as_sentence
 from weft.utils.run_origin import DivisionFacts
-from weft.verification import ACCEPT_DIVISION, Check
+from weft.verification import Check
 
 FIRST_STEP = 16
 GROWTH = 4  # of the intervals
@@ -87,7 +87,7 @@ class DivisionRecheck:
         self.passes = passes
         self.ctx = ctx
         self.chosen = chosen_division(ctx)
-        self.is_accepted = ctx.task.depends_on_batch_division or ctx.config.accepts_differences
+        self.is_accepted = "depends_on_batch_division" in ctx.facts.task.declarations
         self.is_fixed = has_fixed_division(ctx) and not self.is_accepted
         self.applies = bool(self.chosen) or (self.is_fixed and ctx.facts.findings.weighting.is_uneven)
         self._due: list[int] = []
@@ -125,8 +125,8 @@ class DivisionRecheck:
         if is_undoable and (is_decisive or not changes_workers):
             raise ChangedLoss(finding)
         remedy = "Remove example_length." if self.chosen == "grouped" else REMEDY
-        text = f"{finding} Dividing a batch therefore changes the result. {remedy} {ACCEPT_DIVISION}"
-        self.ctx.verifier.mismatch(Check.DIVIDED_BATCH, text)
+        text = f"{finding} Dividing a batch therefore changes the result. {remedy}"
+        self.ctx.verifier.halt(Check.DIVIDED_BATCH, text, unless="depends_on_batch_division")
 
     def _begin(self, step: int) -> None:
         ctx = self.ctx

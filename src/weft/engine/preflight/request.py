@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from typing import get_args
 
 from weft.config import Config
 from weft.data.shards import Index
@@ -12,6 +13,7 @@ from weft.engine.pattern import Pattern
 from weft.task import Task
 from weft.utils.arithmetic import ceil_div
 from weft.utils.run_origin import ProbeResults
+from weft.verification import Declaration
 
 
 @dataclass(frozen=True)
@@ -31,9 +33,14 @@ class RequestedRun:
         return self.pattern.workload.has_private_data
 
     @property
+    def declarations(self) -> list[str]:
+        """The declarations with which the task accepts differences from a single process."""
+        return [name for name in get_args(Declaration) if self.config.accepts_differences or getattr(self.task, name)]
+
+    @property
     def accepts_division(self) -> bool:
         """Whether the result may depend on how the run divides its batches."""
-        return self.task.depends_on_batch_division or self.config.accepts_differences
+        return "depends_on_batch_division" in self.declarations
 
     @property
     def num_local_batches(self) -> int:

@@ -90,6 +90,7 @@ def assemble_facts(
             evaluates_with_gradients=evaluation.with_gradients,
             config_changes=training.config_changes,
             compares_examples=trial.declares_comparison,
+            declarations=trial.declarations,
         ),
         optimizer=optimizer_facts(trial, optimizer, state_bytes, measured.momentum, workspace.worker_device),
         profile=StepProfile(
@@ -119,6 +120,7 @@ def model_facts(trial: TriedTask, setup: ModelSetup) -> ModelFacts:
         buffers=buffer_facts(trial),
         casting=setup.casting,
         has_batch_norm=has_batch_norm(trial.model),
+        has_plain_batch_norm=has_batch_norm(trial.model, counts_sync=False),
         experts=expert_counts(setup),
         initial_values=setup.initial_values,
         layers=setup.layers,
