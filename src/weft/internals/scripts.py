@@ -16,7 +16,8 @@ ATTACHED = Feature(
     "weft.attach()",
     {
         "torch._C:_functions.DivBackward0": "_saved_other",
-        "torch._C:_functions.SumBackward0": "_saved_self_sym_sizes",
+        "torch._C:_functions.MulBackward0": "_saved_self",
+        "torch._C:_functions.SumBackward1": "_input_metadata _saved_dim",
         "torch.nn.modules.module:_WrappedHook": "hook",
     },
     alternative="use DistributedDataParallel under `weft launch`",

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 import torch
 from tests.support.reference import distance
+from tests.support.scripts.attached_scripts import check_equal
 from tests.support.scripts.script_workers import on_workers, warnings_in
 from torch import nn
 from torch.utils.data import DataLoader, Dataset, Sampler, Subset, TensorDataset
@@ -132,6 +133,43 @@ def test_regrouped_evaluation_counts_each_example_once_and_warns(tmp_path):
 
     assert on_workers(script, tmp_path) == [36, 36]
     assert ["regroups" in text for text in warnings_in(tmp_path)] == [True]
+
+
+def totals(attach, size):
+    """Train on batches of 8, and a last one in which a worker has one example or none of its own."""
+    run, model = attach(), nn.Linear(4, 1)
+    dataset = TensorDataset(torch.randn(size, 4), torch.rand(size))
+    model, optimizer, loader = run.prepare(model, torch.optim.SGD(model.parameters(), 0.1), DataLoader(dataset, 8))
+    total, of_batches, targets = 0.0, 0, []
+    for x, y in loader:
+        optimizer.zero_grad()
+        loss = nn.BCEWithLogitsLoss()(model(x).squeeze() if size == 19 else model(x)[:, 0], y)
+        loss.backward()
+        optimizer.step()
+        total += loss.item() * len(x)
+        of_batches += run.sum(len(x))
+        targets.append(y)
+    found = {"examples": torch.tensor(float(of_batches)), "targets": run.gather(torch.cat(targets)).sort().values}
+    return model.state_dict() | found | ({"total": torch.tensor(run.sum(total))} if size == 19 else {})
+
+
+def test_a_short_last_batch_counts_once(tmp_path):
+    check_equal({str(size): partial(totals, size=size) for size in (19, 17)}, tmp_path, 2, "allreduce")
+    assert not warnings_in(tmp_path)
+
+
+@pytest.mark.parametrize("has_statistics", [True, False])
+def test_batch_norm_accepts_a_single_example_of_a_short_batch(tmp_path, has_statistics):
+    def script():
+        run = weft.attach()
+        model = nn.Sequential(nn.Linear(4, 2), nn.BatchNorm1d(2, track_running_stats=has_statistics))
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        for x in run.prepare(model, optimizer, DataLoader(torch.randn(11, 4), 8))[2]:
+            model(x).square().mean().backward()
+            optimizer.step()
+        return all(each.isfinite().all() for each in model.state_dict().values()), torch.ones(1, 2).squeeze().dim()
+
+    assert on_workers(script, tmp_path) == [(True, 1)] * 2
 
 
 Pair = collections.namedtuple("Pair", "left right")

@@ -2,22 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import torch
-import torch.nn.functional as F
 from tests.support.command_line import weft_command
 from tests.support.scripts.script_workers import from_source, on_workers, warnings_in
-from torch import Tensor, nn
+from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler
 
 import weft
 from weft.errors import ConfigError, WeftError
 from weft.patterns.registry import PATTERNS
 from weft.report.trackers.settings import settings_of
-from weft.scripts.attached.loss_check import loss_warning
+from weft.scripts.attached import checkpoints
 from weft.scripts.request import PATTERN, SUPPORTED_OPTIONS, make_config, request_from_environment
 from weft.scripts.spec import ScriptRequest
 from weft.storage.run_folder import RunFolder
@@ -31,7 +30,7 @@ run = weft.attach()
 model, rows = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 1)), torch.randn(12, 2)
 optimizer, loader = torch.optim.SGD(model.parameters(), 0.1), DataLoader(rows, batch_size=4)
 {before}
-model, optimizer, loader = run.prepare(model, optimizer, loader)
+model, optimizer, loader = run.prepare(model, optimizer, loader, reduction=globals().get("reduction"))
 {after}
 for x in loader:
     loss = model(x).square().mean()
@@ -121,6 +120,26 @@ def start(folder: Path, pattern: str = "allreduce", **lines: str) -> None:
             "Trainer of transformers",
         ),
         ({"after": "run.gather(['a', 'b'])"}, "got a value of type str"),
+        ({"before": "reduction = 'sum'"}, "Remove that argument"),
+        (
+            {"before": "reduction = 'sum'", "within": "loss = torch.amp.GradScaler('cpu').scale(loss / 3)"},
+            "Remove that",
+        ),
+        ({"within": "run.weigh(2); loss = model(x).sum()"}, "reduction='sum'"),
+        ({"within": "z = model[0](x); loss = nn.CrossEntropyLoss()(z @ z.T / 2, torch.arange(2))"}, "weft.gather"),
+        ({"before": "model.append(nn.SyncBatchNorm(1))", "pattern": "localsgd"}, "'2' is a SyncBatchNorm"),
+        ({"before": "model[0].table = nn.Embedding(2, 2, max_norm=1)"}, "Remove max_norm"),
+        ({"after": "model.state_dict()['0.bias'].zero_()", "pattern": "sharded"}, "is a copy"),
+        *(
+            (
+                {"before": "model.register_buffer('queue', torch.ones(9, 2))", "within": write, "pattern": pattern},
+                "a part of the buffer 'queue'",
+            )
+            for pattern, write in [
+                ("allreduce", "model.queue[run.step] = x[0]"),
+                ("sharded", "model.queue = torch.cat([x, model.queue[:-2]])"),
+            ]
+        ),
     ],
 )
 def test_unsupported_script_is_rejected(tmp_path: Path, lines: dict[str, str], said: str) -> None:
@@ -164,11 +183,12 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
     ("lines", "said"),
     [
         ({"within": "model.state_dict()", "pattern": "localsgd every=3"}, "run.sync()"),
-        ({"after": "model.state_dict()['0.bias'].zero_()", "pattern": "sharded"}, "is a copy"),
-        (
-            {"within": "loss = torch.amp.GradScaler('cpu').scale(nn.L1Loss(reduction='sum')(model[0](x), x))"},
-            "reduction='sum'",
-        ),
+        ({"within": "loss = nn.MSELoss(reduction='sum')(model[0](x), x) / 4"}, "cannot tell"),
+        ({"before": "reduction = 'mean'", "within": "loss = nn.MSELoss(reduction='sum')(model[0](x), x) / 4"}, ""),
+        ({"within": "loss += model(torch.ones(5, 2)).sum()"}, "cannot tell"),
+        ({"within": "loss = nn.KLDivLoss(reduction='batchmean')(model[0](x), x.abs())"}, ""),
+        ({"within": "loss = loss * nn.CrossEntropyLoss()(model[0](x), torch.tensor([0, -100]))"}, "run.weigh"),
+        ({"before": "reduction = 'sum'", "within": "loss = loss * len(x)"}, ""),
         (
             {"before": "loader = DataLoader(rows, 5)", "after": "loader = [2 * x for x in loader]"},
             "fetches batches ahead",
@@ -182,7 +202,7 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
             (
                 {
                     "before": "model.register_buffer('queue', torch.zeros(2))",
-                    "within": "model.queue.copy_(x[0])",
+                    "within": "model.queue.lerp_(x[0], 0.01)",
                     "pattern": pattern,
                 },
                 "buffers (queue)",
@@ -230,7 +250,6 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
         ),
         ({"before": "rng = np.random.default_rng(0)", "within": "rng.random()", "end": "run.save()"}, "include rng"),
         ({"before": "rng = run.prepare(np.random.default_rng(0))", "within": "rng.random()", "end": "run.save()"}, ""),
-        ({"within": "loss += nn.MSELoss(reduction='sum')(model[0](x), x)"}, "reduction='sum'"),
         (
             {
                 "within": "torch.rand(3); loss = nn.CrossEntropyLoss()(model[0](x), torch.tensor([0, -100])); run.weigh(1)",
@@ -245,26 +264,21 @@ def test_likely_mistakes_get_a_warning(tmp_path: Path, lines: dict[str, str], sa
     assert [said in text for text in warnings_in(tmp_path)] == [True] * bool(said)
 
 
-@pytest.mark.parametrize(
-    ("loss_of", "sums", "is_weighed", "message"),
-    [
-        (lambda x: x.mean() + F.mse_loss(x, -x, reduction="sum"), False, False, "reduction='sum'"),
-        (lambda x: F.mse_loss(x, -x, reduction="sum"), True, False, ""),
-        (lambda x: F.mse_loss(x, -x, reduction="sum") / x.numel(), False, True, ""),
-        (lambda x: F.mse_loss(x, -x, reduction="sum") / 8, False, False, "reduction='sum'"),
-        (lambda x: 0.1 * F.kl_div(x, x, reduction="sum"), False, False, "reduction='sum'"),
-        (lambda x: F.kl_div(x, x, reduction="batchmean"), False, False, ""),
-        (lambda x: F.mse_loss(x, -x), True, False, "too large"),
-        (lambda x: F.cross_entropy(x, torch.tensor([0, 1]), torch.ones(2)) / 2, False, False, "class weights"),
-        (lambda x: F.cross_entropy(x, torch.tensor([0, -100])), False, False, "leaves out"),
-        (lambda x: F.cross_entropy(x, torch.tensor([0, -100])), False, True, ""),
-    ],
-)
-def test_warning_for_a_loss_that_is_not_a_mean_over_examples(
-    loss_of: Callable[[Tensor], Tensor], sums: bool, is_weighed: bool, message: str
-) -> None:
-    warning = loss_warning(loss_of(torch.ones(2, 2, requires_grad=True)), sums, is_weighed, examples=2)
-    assert message in warning if message else not warning
+@pytest.mark.multiprocess
+def test_a_sum_that_an_earlier_release_averaged_needs_a_declaration(tmp_path: Path) -> None:
+    lines = {"within": "loss = model(x).sum()", "after": "run.load()", "end": "run.save()"}
+    save = checkpoints.save_jointly
+
+    def as_before(root, parts, *args):
+        for part in parts.values():
+            part.pop("adds_sums", None)
+        return save(root, parts, *args)
+
+    with mock.patch.object(checkpoints, "save_jointly", as_before):
+        start(tmp_path, **lines)
+    with pytest.raises(WeftError, match="reduction='mean'"):
+        start(tmp_path, **lines)
+    start(tmp_path, before="reduction = 'mean'", **lines)
 
 
 @pytest.mark.parametrize(

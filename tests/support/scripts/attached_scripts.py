@@ -28,7 +28,7 @@ class Plain:
     any = bool
     no_sync = contextlib.nullcontext
 
-    def prepare(self, *objects: Any, reduction: str = "") -> Any:
+    def prepare(self, *objects: Any, reduction: str | None = None) -> Any:
         return objects
 
     def mean(self, value: Any) -> Any:

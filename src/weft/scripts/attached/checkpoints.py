@@ -106,7 +106,7 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
             warn_of_unsaved(training, part["unsaved"])
         part["random"] = {"state": get_state(gpu_generators(training.device)), "apart": training.rng.is_own}
         if link.rank == 0:
-            part |= {"model": dict(training.model.state_dict()), "exchange": of_all}
+            part |= {"model": dict(training.model.state_dict()), "exchange": of_all, "adds_sums": True}
         if link.rank == 0 or training.state.optimizers_differ:
             part["optimizers"] = [optimizer_state_by_name(each, training.params) for each in training.optimizers]
         model_meta = describe_model(training)
@@ -217,6 +217,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     kept = _exchange_parts(parts, lost.keys() - {INNER})
     training.state.load_exchange(Resume(manifest.step, manifest.world, kept, manifest.meta))
     training.state.after_checkpoint()
+    training.weighting.terms.has_averaged_sums = manifest.world > 1 and "adds_sums" not in first
     set_state(own_part["random"]["state"], gpu_generators(training.device))
     training.rng.resume(own_part["random"]["apart"] if alike else link.rank == 0)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -56,12 +56,12 @@ def _is_ours(hook: Any) -> bool:
 
 
 class BackwardWatch:
-    """A wrapper that calls ``before(loss)`` and ``after()`` around each backward pass of the script.
+    """A wrapper that calls ``before(losses)`` and ``after()`` around each backward pass of the script.
 
     torch has no hook that receives the loss, so this replaces ``torch.autograd.backward``.
     """
 
-    def __init__(self, before: Callable[[Tensor | None], None], after: Callable[[], None]) -> None:
+    def __init__(self, before: Callable[[Sequence[Tensor]], None], after: Callable[[], None]) -> None:
         self.before = before
         self.after = after
         self.backward = torch.autograd.backward
@@ -73,7 +73,8 @@ class BackwardWatch:
         if self._passes_through:
             self.backward(tensors, *args, **kwargs)
             return
-        self.before(tensors if isinstance(tensors, Tensor) else None)
+        roots = tensors if isinstance(tensors, tuple | list) else [tensors]
+        self.before([each for each in roots if isinstance(each, Tensor)])
         self._passes_through = True
         try:
             self.backward(tensors, *args, **kwargs)

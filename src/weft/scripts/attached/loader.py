@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import math
 import random
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import AbstractContextManager, nullcontext
@@ -33,6 +34,7 @@ from weft.scripts.attached.lockstep import Call
 from weft.scripts.attached.random_numbers import SharedRandomStream, broadcast_random_state, seed_all, temporary_seed
 from weft.scripts.attached.sampling import Progress
 from weft.scripts.attached.script_state import MAX_DEPTH, SamplerState, is_generator, script_generators, search
+from weft.scripts.attached.single_example import allowing_single_example
 from weft.scripts.attached.training import Training
 from weft.scripts.checksums import are_close, checksum
 
@@ -143,7 +145,8 @@ class PreparedLoader:
                 if training.setup.trial is not None:
                     batch = training.setup.trial.collate(batch, share, self.original.collate_fn)
                 progress.batches += 1
-                yield training.begin_batch(batch, share, id(self))
+                with self._adapting_to(share, training):
+                    yield training.begin_batch(batch, share, id(self))
                 training.end_batch()
         finally:
             self._passes += 1
@@ -153,6 +156,13 @@ class PreparedLoader:
             training.recorder.warn(BATCH_COUNTER_WARNING)
         training.end_pass(steps)
 
+    def _adapting_to(self, share: LocalBatch, training: Training) -> AbstractContextManager[None]:
+        """Return the context for a batch. A short one may leave a worker with one example, unlike all others."""
+        is_single = share.stop - share.start == 1 < share.total
+        if is_single and (self.original.batch_size or math.inf) >= 2 * training.link.world:
+            return allowing_single_example(training.setup.trial is not None)
+        return nullcontext()
+
     def _parts(self, progress: Progress, training: Training) -> Iterator[Part]:
         """Return an iterator over this worker's remaining local batches, starting at ``progress``.
 
@@ -161,7 +171,7 @@ class PreparedLoader:
         original = self.original
         done = progress.batches
         shared_rng = SharedRandomStream(progress.random_state, self._generators)
-        split_batch = training.batches.share_rule(original.batch_size)
+        split_batch = training.batches.share_of
         collate = original.collate_fn if training.setup.trial is None else uncollated
         if isinstance(original.dataset, IterableDataset):
             return itertools.islice(
@@ -172,8 +182,7 @@ class PreparedLoader:
         else:
             batches = sampling.draw_ahead(original.batch_sampler, shared_rng)
         if is_evaluating() and (world := training.link.world) > 1:
-            min_size = world * (2 if (original.batch_size or 0) >= 4 * world else 1)
-            batches = sampling.with_full_end(batches, original.batch_sampler, min_size, training.batches.may_regroup)
+            batches = sampling.with_full_end(batches, original.batch_sampler, world, training.batches.may_regroup)
         skipped = 0 if original.num_workers else done  # loader processes reach their random state only by loading again
         with_shares = ((indices, split_batch(len(indices))) for indices in itertools.islice(batches, skipped, None))
         parts = self._iter_map_style(with_shares, skipped, shared_rng, collate, training.link)

@@ -31,13 +31,13 @@ class LocalBatch(NamedTuple):
     copies: int = 1
 
     @classmethod
-    def of(cls, total: int, rank: int, world: int, least: int) -> LocalBatch:
+    def of(cls, total: int, rank: int, world: int) -> LocalBatch:
         """Return the local batch of ``rank``.
 
-        If there are fewer than ``least`` examples per worker, every worker takes the whole batch, because a script's
-        loop cannot sit out a step.
+        If there are fewer examples than workers, every worker takes the whole batch, because a script's loop cannot
+        sit out a step.
         """
-        if total < least * world:
+        if total < world:
             return cls(0, total, total, world)
         return cls(total * rank // world, total * (rank + 1) // world, total)
 

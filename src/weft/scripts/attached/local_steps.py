@@ -135,6 +135,7 @@ class LocalStrategy(Strategy):
     """A strategy that averages the models every few steps, at the end of an epoch, and before they are used."""
 
     state: LocalState
+    has_one_model = False
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -152,6 +153,7 @@ class LocalStrategy(Strategy):
         self.replica = replica
         self.exchange = exchange
         self.state = LocalState(setup, replica, exchange)
+        self.meets_every_step = exchange.every == 1
 
         # The exchange may have links and an optimizer of its own.
         links = {WORLD: setup.link, **replica.ctx.groups}

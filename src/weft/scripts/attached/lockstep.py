@@ -14,6 +14,7 @@ from enum import Enum
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 
 from weft.comm.link import Link, all_gather_object, name_ranks
 from weft.errors import Mismatch
@@ -33,6 +34,9 @@ class Call(Enum):
     SYNC = "calls run.sync, or has reached the end of a loader"
     WHOLE = "asks for the full model"
     WEIGH = "calls run.weigh"
+    COUNT = "shares the denominator of its loss"
+    COUNTS = "shares the denominators of its loss"
+    ROWS = "calls weft.gather or a SyncBatchNorm"
     MEAN = "calls run.mean"
     SUM = "calls run.sum"
     ANY = "calls run.any"
@@ -44,6 +48,7 @@ class Call(Enum):
 
 
 CALLS = list(Call)
+CPU = torch.device("cpu")
 
 
 class Position(NamedTuple):
@@ -72,9 +77,10 @@ class Lockstep:
         #: worker's call may proceed, and False to exchange positions again.
         self.reconcile: Callable[[Sequence[Position]], bool] = self.require_same_call
 
-    def use(self, link: Link) -> None:
-        """Exchange positions over ``link`` from now on. All workers must call this together."""
+    def use(self, link: Link, device: torch.device = CPU) -> None:
+        """Exchange positions over ``link`` from now on, for a model on ``device``. All workers must call this."""
         self.link = link
+        self.device = device
         #: Waits until no other thread uses the link. A hook or a checkpointed function can call Weft during backward.
         self.wait_for_link: Callable[[], None] = lambda: None
         with torch.device("cpu"), torch.inference_mode(False):  # the script may have changed both defaults
@@ -89,15 +95,46 @@ class Lockstep:
         """
         if self.link.world == 1 or self.skipping:
             return [detail]
+        while True:
+            positions = self._exchange(call, detail)
+            if any(each.call in (Call.COUNT, Call.COUNTS) for each in positions):
+                self._gather_counts(positions, [])
+            elif self.reconcile(positions):
+                return [each.detail for each in positions]
+
+    def share_counts(self, counts: Sequence[float | Tensor]) -> Sequence[Tensor]:
+        """Return all workers' values of each count, or nothing if they have different numbers of counts.
+
+        A worker that makes another call contributes zeros and then repeats that call, because its loss may lack a
+        term for which it has no labels. Counts on a GPU stay there, so that the host does not wait for them.
+        """
+        if len(counts) == 1 and getattr(counts[0], "is_cpu", True):  # this one needs no second exchange
+            positions = self._exchange(Call.COUNT, float(counts[0]))
+        else:
+            positions = self._exchange(Call.COUNTS, len(counts))
+        return self._gather_counts(positions, counts)
+
+    def _gather_counts(self, positions: Sequence[Position], own: Sequence[float | Tensor]) -> Sequence[Tensor]:
+        lengths = {int(each.detail) for each in positions if each.call is Call.COUNTS}
+        if not lengths:
+            counts = [each.detail if each.call is Call.COUNT else 0.0 for each in positions]
+            return [torch.tensor(counts, dtype=torch.float64, device=CPU)]
+        lengths |= {1 for each in positions if each.call is Call.COUNT}
+        if len(lengths) > 1:
+            return []
+        table = torch.zeros(lengths.pop(), self.link.world, dtype=torch.float64, device=self.device)
+        for row, count in zip(table, own):
+            row[self.link.rank].fill_(count)
+        self.link.all_reduce([table])
+        return table.unbind()
+
+    def _exchange(self, call: Call, detail: float) -> list[Position]:
         self.wait_for_link()
         rows = self._rows
-        while True:
-            rows.fill(0.0)
-            rows[self.link.rank] = CALLS.index(call), self.steps, self.batches, detail
-            self.link.all_reduce([self._buffer])
-            positions = [Position(CALLS[int(k)], int(steps), int(batches), x) for k, steps, batches, x in rows.tolist()]
-            if self.reconcile(positions):
-                return [each.detail for each in positions]
+        rows.fill(0.0)
+        rows[self.link.rank] = CALLS.index(call), self.steps, self.batches, detail
+        self.link.all_reduce([self._buffer])
+        return [Position(CALLS[int(k)], int(steps), int(batches), x) for k, steps, batches, x in rows.tolist()]
 
     def require_same_call(self, positions: Sequence[Position], remedy: str = DECIDE_TOGETHER) -> bool:
         """Return True if all workers are about to make the same call, and raise Mismatch otherwise."""

@@ -18,17 +18,18 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from weft.comm.link import all_gather_object
 from weft.engine.model.running_buffers import saved_buffers
 from weft.errors import Incompatible
 from weft.scripts.attached.local_batches import LocalBatch
 from weft.scripts.attached.lockstep import Call, Lockstep
-from weft.scripts.attached.loss_check import loss_warning
 from weft.scripts.checksums import are_close, checksum, checksum_of_samples
 from weft.scripts.script_model import parameters_of
 from weft.scripts.spec import say
 
 CHECKED_LOSSES = 8
 MAX_PENDING = 64  # batches
+SAME_WRITES = "Update such a buffer from run.gather(...), so that all workers write the same values."
 MIXED_WEIGHTS = (
     "This loss may depend on another batch than the one fetched last, and the workers' parts of these batches differ "
     "in size, so the gradient can differ from that of a single process. If the script fetches batches ahead, call "
@@ -38,31 +39,24 @@ MIXED_WEIGHTS = (
 
 
 class LossChecks:
-    """Warns if a loss combines batches with different weights, or uses a different reduction than Weft assumes."""
+    """Warns if a loss combines batches with different weights."""
 
-    def __init__(self, world: int, sums: bool, is_verified: bool, warn: Callable[[str], None]) -> None:
-        """Create the checks.
-
-        Pass ``is_verified=True`` if the script has passed the equivalence check. The loss reduction is then not
-        checked.
-        """
+    def __init__(self, world: int, sums: bool, warn: Callable[[str], None]) -> None:
         self.world = world
         self.sums = sums
         self.warn = warn
-        self._losses_left = 0 if is_verified else CHECKED_LOSSES
         self._pending = deque[LocalBatch](maxlen=MAX_PENDING)  # training batches that no forward pass has used yet
         self._newest: dict[int, LocalBatch] = {}  # the latest batch of each loader since the last backward pass
         self._has_fetched = False
         self._weights = set[Hashable]()  # weights of the batches that the next backward pass may depend on
         self._closure_weights = set[Hashable]()
-        self._examples = 0
+        self._closure_ratios = set[float]()
 
     def on_batch(self, share: LocalBatch, source: int) -> None:
         self._newest.pop(source, None)
         self._newest[source] = share
         self._pending.append(share)
         self._has_fetched = True
-        self._examples = share.stop - share.start
 
     def forget_batches(self) -> None:
         """Forget batches that were fetched without training, as in ``next(iter(loader))``."""
@@ -93,7 +87,7 @@ class LossChecks:
             return share.copies
         return share.total if share.copies == 1 and share.total % self.world else 0
 
-    def on_backward(self, loss: Tensor | None, is_weighed: bool) -> None:
+    def on_backward(self, is_weighed: bool) -> None:
         if self._has_fetched:  # the script does not call the model itself, as in model.loss(batch)
             self.on_forward(None)
         if len(self._newest) > 1:
@@ -103,20 +97,20 @@ class LossChecks:
             self.warn(MIXED_WEIGHTS)
         self._closure_weights |= self._weights
         self._weights.clear()
-        if self._losses_left and loss is not None:
-            self._losses_left -= 1
-            if text := loss_warning(loss, self.sums, is_weighed, self._examples):
-                self.warn(text)
+
+    def on_closure_ratios(self, ratios: Iterable[float]) -> None:
+        self._closure_ratios.update(ratios)
 
     def before_closure(self) -> None:
         self._closure_weights.clear()
+        self._closure_ratios.clear()
 
     def after_closure(self) -> None:
-        if len(self._closure_weights) > 1:
+        if len(self._closure_weights) > 1 or len(self._closure_ratios) > 1:
             self.warn(
-                "The optimizer's closure loops over several batches that are split across the workers in different "
-                "proportions, so the loss that it returns is only approximate. Add up the per-example losses in "
-                "`total`, and return run.sum(total) / len(dataset)."
+                "The optimizer's closure adds up batches or terms that are split across the workers in different "
+                "proportions, so the loss that it returns is only approximate. Return the loss of all workers, as in "
+                "run.sum(total) / len(dataset)."
             )
 
 
@@ -198,17 +192,24 @@ class OtherOptimizers:
 
 
 class BufferCheck:
-    """A check that warns once if buffers other than normalization statistics differ between workers."""
+    """A check of the buffers, other than normalization statistics, to which the workers write different values.
 
-    def __init__(self, model: nn.Module, warn: Callable[[str], None]) -> None:
+    Weft averages them, which is right only for a running mean. That changes all its elements in each step.
+    """
+
+    def __init__(self, model: nn.Module, lockstep: Lockstep, warn: Callable[[str], None]) -> None:
         statistics = {id(b) for each in model.modules() if isinstance(each, _NormBase) for b in each.buffers()}
         self.model = model
+        self.lockstep = lockstep
         self.warn = warn
         saved = saved_buffers(model)
         self._initial = {
             name: checksum(b) for name, b in model.named_buffers() if name in saved and id(b) not in statistics
         }
-        self._changed: list[str] = []
+        self._changes: dict[str, float] = {}
+        self._differing: list[str] = []
+        self._before: dict[str, Tensor] = {}  # their values at the start of the previous batch
+        self._batches_left = CHECKED_LOSSES
 
     def is_due(self, step: int) -> bool:
         return bool(self._initial) and (step <= CHECKED_LOSSES or step & (step - 1) == 0)
@@ -218,14 +219,44 @@ class BufferCheck:
         if not self.is_due(step):
             return 0.0
         now = {name: checksum(b) for name, b in self.model.named_buffers() if name in self._initial}
-        self._changed = [name for name, value in now.items() if value != self._initial[name]]
-        return checksum([now[name] - self._initial[name] for name in self._changed])
+        self._changes = {name: value - self._initial[name] for name, value in now.items()}
+        return checksum([change for change in self._changes.values() if change])
 
     def compare(self, checksums: Sequence[float]) -> None:
-        if self._initial and not are_close(checksums):
-            self._initial = {}
-            self.warn(
-                f"The workers write different values to the model's buffers ({', '.join(self._changed[:5])}), and Weft "
-                "averages them. That is right for a running mean, but not for a queue, a sum or a maximum. Update such "
-                "a buffer from run.gather(...), so that all workers write the same values."
-            )
+        if not self._initial or are_close(checksums):
+            return
+        self._initial = {}
+        changes = all_gather_object(self.lockstep.link, self._changes)
+        self._differing = [name for name in self._changes if not are_close([each[name] for each in changes])]
+        self.warn(
+            f"The workers write different values to the model's buffers ({', '.join(self._differing[:5])}), and Weft "
+            f"averages them. That is right for a running mean, but not for a sum. {SAME_WRITES}"
+        )
+
+    def on_batch(self) -> None:
+        """Raise Incompatible if the previous batch has changed only a part of a buffer that differs."""
+        if not self._differing:
+            return
+        now = {name: self.model.get_buffer(name).detach().clone() for name in self._differing}
+        for name, before in self._before.items():
+            if is_partly_written(before, now[name]):
+                raise Incompatible(
+                    f"The workers write different values to a part of the buffer {name!r}, as to a queue or a maximum. "
+                    f"Weft averages buffers, which would blend unrelated values. {SAME_WRITES} To keep one copy per "
+                    "worker, register it with persistent=False."
+                )
+        self._before = now
+        self._batches_left -= 1
+        if not self._batches_left:
+            self._differing = []
+            self._before = {}
+
+
+def is_partly_written(before: Tensor, after: Tensor) -> bool:
+    """Return True if some nonzero values are new, and at least half of the earlier ones remain, even if they moved."""
+    if before.dtype not in (torch.float32, torch.float64) or before.shape != after.shape:
+        return False  # a running mean in 16 bits may stall
+    is_unchanged = torch.isclose(before, after, rtol=4 * torch.finfo(before.dtype).eps, atol=0)
+    is_used = before != 0
+    remains = is_used & (is_unchanged | torch.isin(before, after))
+    return bool(not is_unchanged.all() and 2 * remains.sum() >= is_used.sum() > 0)

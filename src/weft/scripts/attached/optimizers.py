@@ -113,6 +113,7 @@ class GradientStatus:
         self.optimizers = optimizers
         #: The gradient scale that makes the mean over workers equal the global batch's gradient. None before any batch.
         self.factor: float | None = None
+        self.loss_ratio = 1.0  # within a closure, what the factor must be multiplied by for the value of the loss
         self.syncs = True  # False within run.no_sync()
         self.unapplied = False  # a backward pass has run since the last optimizer step
 

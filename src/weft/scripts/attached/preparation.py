@@ -10,7 +10,6 @@ from torch import nn
 
 from weft.clusters.base import resolve
 from weft.comm.link import Link, all_gather_object
-from weft.engine.model.parameters import max_norm_warning, sync_batch_norm_warning
 from weft.engine.model.quantized_layers import scales_of
 from weft.errors import Incompatible
 from weft.internals.scripts import ATTACHED
@@ -39,14 +38,10 @@ def start_training(
     rendezvous: Rendezvous,
     lockstep: Lockstep,
     recorder: Recorder,
-    sums: bool,
+    reduction: str | None,
     trial: EquivalenceTrial | None,
 ) -> Training:
-    """Check the script's models, broadcast their initial state, and set up the pattern's strategy.
-
-    Args:
-        sums: Whether the loss is a sum over examples rather than a mean.
-    """
+    """Check the script's models, broadcast their initial state, and set up the pattern's strategy."""
     config = recorder.config
     for feature in (ATTACHED, *registry.pattern_of(config).torch_features(config.workers)):
         feature.require()
@@ -67,26 +62,31 @@ def start_training(
         model=model,
         modules=modules,
         device=next(model.parameters()).device,
-        sums=sums,
+        reduction=reduction,
         trial=trial,
         is_verified=is_verified,
     )
     if config.workers == 1:
         return Training(setup, Strategy)
     check_same_models(model, lockstep.link)
-    splits = config.pattern == "sharded"
+    if config.pattern in ("allreduce", "sharded"):
+        check_embeddings(model)
     link = open_model_link(rendezvous, config, facts.model, setup.device)
     link.broadcast([each.detach() for each in (*model.parameters(), *model.buffers(), *scales_of(model))])
     lockstep.link.close()
-    lockstep.use(link)
-    for text in (
-        max_norm_warning(model, "the script", link.world),
-        sync_batch_norm_warning(model, "the script", link.world, splits),
-    ):
-        if text:
-            recorder.warn(text)
+    lockstep.use(link, setup.device)
     strategy_class = resolve(STRATEGIES[config.pattern])
     return Training(setup, cast(type[Strategy], strategy_class))
+
+
+def check_embeddings(model: nn.Module) -> None:
+    for name, module in model.named_modules():
+        if isinstance(module, nn.Embedding | nn.EmbeddingBag) and module.max_norm and module.weight.requires_grad:
+            raise Incompatible(
+                f"{name or 'The model'!r} has max_norm={module.max_norm:g}, so each worker would renormalize only the "
+                "rows that its local batch looks up. Remove max_norm, and limit the rows where they are used, as in "
+                f"rows.renorm(2, 0, {module.max_norm:g})."
+            )
 
 
 def check_same_models(model: nn.Module, link: Link) -> None:

@@ -112,7 +112,7 @@ class AttachedRun:
             raise Incompatible("No model has been prepared. Call run.prepare(model, optimizer, loader) first.")
         return self._current
 
-    def prepare(self, *objects: Any, reduction: str = "mean") -> Any:
+    def prepare(self, *objects: Any, reduction: str | None = None) -> Any:
         """Prepare models, optimizers and DataLoaders for distributed training.
 
         Models and optimizers are modified in place. A prepared loader yields this worker's part of each batch, so its
@@ -122,7 +122,8 @@ class AttachedRun:
         Args:
             *objects: Models, optimizers and DataLoaders. Random generators and other objects with a ``state_dict`` are
                 included in checkpoints.
-            reduction: Whether the loss is the "mean" or the "sum" over the examples of a batch.
+            reduction: Whether the loss is a "mean" or a "sum" over the batch. By default, Weft reads that from the
+                loss's autograd graph, and assumes a mean where it cannot tell.
 
         Returns:
             The prepared objects in the same order, or the object itself if there is only one.
@@ -133,7 +134,7 @@ class AttachedRun:
         Example:
             model, optimizer, loader = run.prepare(model, optimizer, loader)
         """
-        if reduction not in ("mean", "sum"):
+        if reduction not in (None, "mean", "sum"):
             raise UnknownName.of("reduction", str(reduction), ("mean", "sum"))
         if unsupported := [each for each in objects if not _can_prepare(each)]:
             raise Incompatible(
@@ -144,25 +145,26 @@ class AttachedRun:
         self._lockstep.agree(Call.PREPARE)
         if modules := [each for each in objects if isinstance(each, nn.Module)]:
             self._start_training(modules, objects, reduction)
-        elif reduction == "sum":
-            raise Incompatible("reduction='sum' must be passed in the same run.prepare call as the model.")
+        elif reduction is not None:
+            raise Incompatible(f"reduction={reduction!r} must be passed in the same run.prepare call as the model.")
         is_unverified = self._rendezvous.world > 1 and not (self._current and self._current.setup.is_verified)
         if self._has_read_workers and is_unverified and any(isinstance(each, LRScheduler) for each in objects):
             self._recorder.warn(SCALED_SCHEDULE)
         prepared = [self._prepare(each) for each in objects]
         return prepared[0] if len(prepared) == 1 else tuple(prepared)
 
-    def _start_training(self, modules: list[nn.Module], objects: tuple[Any, ...], reduction: str) -> None:
+    def _start_training(self, modules: list[nn.Module], objects: tuple[Any, ...], reduction: str | None) -> None:
         """Replace the prepared models with ``modules``. The first loader in ``objects`` gives the batch size."""
         if self._current is not None:
             self._current.replace()
         self._current = training = start_training(
-            modules, self._rendezvous, self._lockstep, self._recorder, reduction == "sum", self._trial
+            modules, self._rendezvous, self._lockstep, self._recorder, reduction, self._trial
         )
         self._unprepared.close()
         batch = next((each.batch_size or 0 for each in objects if isinstance(each, DataLoader)), 0)
         of_size = f" of {batch}" if batch else ""
-        remark = f" They split each batch{of_size}, and the loss is treated as a {reduction} over examples."
+        declared = f", and the loss is treated as a {reduction}" if reduction else ""
+        remark = f" They split each batch{of_size}{declared}."
         self._recorder.prepared(training.setup.facts, batch, training.link.transport, remark=remark)
         checkpoints.describe_model(training)  # to warn before training, and not at the first save
         self._on_prepared()
@@ -199,13 +201,16 @@ class AttachedRun:
         training.end_batch()
         self._lockstep.agree(Call.SPLIT)
         global_batch, total = broadcast_batch(batch[0] if len(batch) == 1 else batch, training.link, dim)
-        share = training.batches.share_rule(total)(total)
+        share = training.batches.share_of(total)
         if self._trial is not None and (recorded := self._trial.global_batch(global_batch, share)) is not None:
             global_batch = recorded
         return training.begin_batch(slice_batch(global_batch, share, dim), share)
 
     def weigh(self, count: float | Tensor) -> None:
         """Weight this worker's loss by a count other than its number of examples. Call this before backward.
+
+        Weft finds the count of a cross-entropy or a masked mean by itself. Use this for other means, such as one inside
+        a compiled model, or for batches that Weft does not split. It replaces any count that Weft finds.
 
         Args:
             count: The number of items that this worker's loss averages over, such as its non-padding tokens.
@@ -245,13 +250,13 @@ class AttachedRun:
         Args:
             value: A number, a tensor, or a dict of them.
             weight: This worker's weight. Defaults to its number of examples in the current batch, or in the whole loop
-                once that has ended.
+                once that has ended. After ``weigh``, or the backward pass of a cross-entropy, it is that count.
 
         Example:
             run.log(loss=run.mean(loss))
         """
         if weight is None:
-            weight = self._current.batches.examples if self._current is not None else 1.0
+            weight = self._current.batches.weight_of(value) if self._current is not None else 1.0
         self._note_reduction()
         weights = self._lockstep.agree(Call.MEAN, float(weight))
         return self._add_up(value, float(weight) / sum(weights) if sum(weights) else 1 / len(weights))
@@ -266,8 +271,8 @@ class AttachedRun:
             accuracy = run.sum(correct) / len(dataset)
         """
         self._lockstep.agree(Call.SUM)
-        self._warn_of_copies()
-        return self._add_up(value, 1)
+        counts = self._current is None or self._lockstep.skipping or self._current.batches.counts_in_sum()
+        return self._add_up(value, int(counts))
 
     def _add_up(self, value: Any, factor: float) -> Any:
         if isinstance(value, Mapping):
@@ -318,23 +323,20 @@ class AttachedRun:
             )
         if value.requires_grad and torch.is_grad_enabled():
             raise Incompatible(
-                "run.gather is for metrics and does not propagate gradients. Write run.gather(tensor.detach())."
+                "run.gather is for metrics and does not propagate gradients. Write run.gather(tensor.detach()), or "
+                "use weft.gather in a loss."
             )
         rows: Tensor = torch.atleast_1d(value)
         share = self._current and self._current.batches.share
         if self._lockstep.skipping or (share and share.copies > 1):
             return rows
-        if share is None:
-            self._warn_of_copies()
+        if self._current is not None and share is None:
+            rows = self._current.batches.without_copies(rows)
         return torch.cat(self._lockstep.link.all_gather(rows))
 
     def _note_reduction(self) -> None:
         if self._current is not None:
             self._current.batches.note_reduction()
-
-    def _warn_of_copies(self) -> None:
-        if self._current is not None:
-            self._current.batches.warn_of_copies()
 
     def any(self, condition: object) -> bool:
         """Return True if ``condition`` is true on any worker, so that all workers take the same branch.

@@ -6,7 +6,7 @@ The ``state_dict`` of the model and the optimizer is still unsharded, as the scr
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import cast
 
@@ -24,6 +24,7 @@ from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor,
 from weft.patterns.model_parallel.pattern import Sharded
 from weft.patterns.model_parallel.replica.optimizer_step import local_state
 from weft.patterns.model_parallel.sharding.fsdp_hooks import forget_forward
+from weft.patterns.model_parallel.sharding.fsdp_layout import fsdp_groups
 from weft.patterns.model_parallel.sharding.gather_log import GatherLog
 from weft.patterns.model_parallel.sharding.live_sharding import (
     WeightedSharder,
@@ -184,12 +185,16 @@ class ShardedStrategy(SynchronousStrategy):
     def set_factor(self, factor: float) -> None:
         self.sharder.weight = factor / self.setup.link.world
 
+    def leaves(self) -> Iterable[Tensor]:
+        params = (p for group in fsdp_groups(self.setup.model) for p in group.fsdp_params)
+        return (p._unsharded_param for p in params if hasattr(p, "_unsharded_param"))
+
     def before_forward(self, module: nn.Module) -> None:
         self.lockstep.skipping = False
         checksums = self.lockstep.agree(Call.FORWARD, self.state_dicts.loaded_checksum)
         if not are_close(checksums):
             raise Mismatch(f"The workers loaded their shards from different models. {LOAD_TOGETHER}")
-        self.state_dicts.warn_if_modified()
+        self.state_dicts.check_not_modified()
 
     def before_step(self, optimizer: Optimizer) -> None:
         super().before_step(optimizer)

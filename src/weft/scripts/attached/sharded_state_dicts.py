@@ -15,6 +15,7 @@ from torch.optim import Optimizer
 from torch.utils._pytree import tree_map
 
 from weft.engine.model.memory_layout import in_layout_of
+from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor
 from weft.patterns.model_parallel.replica.optimizer_step import local_state
 from weft.patterns.model_parallel.sharding.fsdp_hooks import forget_forward
@@ -74,11 +75,12 @@ class FullStateDicts:
         finally:
             self._is_helping = False
 
-    def warn_if_modified(self) -> None:
+    def check_not_modified(self) -> None:
         if any(counter._version != before for counter, before in self._handed_out):
-            self.setup.recorder.warn(
+            raise Incompatible(
                 "The script modified a tensor from model.state_dict(). With `sharded`, that tensor is a copy, so the "
-                "model did not change. To change the model, call model.load_state_dict(...)."
+                "model did not change. To change the model, pass the state to model.load_state_dict(...). To change "
+                "only the copy, call clone() first."
             )
         self._handed_out = []
 

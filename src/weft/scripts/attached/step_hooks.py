@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -16,6 +16,7 @@ from weft.scripts.attached.batch_accounting import BatchAccounting
 from weft.scripts.attached.hooks import BackwardWatch
 from weft.scripts.attached.loop_checks import LossChecks, OtherOptimizers
 from weft.scripts.attached.loop_timer import LoopTimer
+from weft.scripts.attached.loss_weighting import LossWeighting
 from weft.scripts.attached.optimizers import GradientStatus, PreparedOptimizers, unwrap
 from weft.scripts.attached.strategy import Strategy
 from weft.scripts.attached.training_setup import Setup
@@ -33,6 +34,7 @@ class StepHooks:
     batches: BatchAccounting
     loss_checks: LossChecks
     other_optimizers: OtherOptimizers
+    weighting: LossWeighting
 
     def __post_init__(self) -> None:
         self._is_distributed = self.setup.link.world > 1
@@ -59,21 +61,21 @@ class StepHooks:
                 each.register_step_post_hook(after),
             )
 
-    def _before_backward(self, loss: Tensor | None) -> None:
+    def _before_backward(self, losses: Sequence[Tensor]) -> None:
         setup = self.setup
         self._backward_batch = self.batches.batch_number
         if self._is_distributed:
-            is_weighed = self.batches.explicit_count is not None
             with setup.outside_replay():
-                self.loss_checks.on_backward(loss, is_weighed)
+                self.weighting.before_backward(losses)
         if setup.trial is not None:
-            setup.trial.before_backward(loss)
+            setup.trial.before_backward(losses)
         self.strategy.before_backward()
 
     def _after_backward(self) -> None:
         setup = self.setup
         gradients = self.gradients
         gradients.set_unapplied(True)
+        self.weighting.after_backward()
 
         # A backward pass that does not reach the model needs neither an optimizer nor a batch.
         is_suspect = self._is_distributed and gradients.syncs and not gradients.is_ready

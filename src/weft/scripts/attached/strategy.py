@@ -5,7 +5,7 @@ A single process uses these base classes directly. Each pattern has subclasses t
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -78,10 +78,14 @@ class Strategy:
     gradients: GradientStatus
     timer: LoopTimer
 
+    #: Whether all workers compute each step on the same model, and whether they communicate in each step.
+    has_one_model = True
+    meets_every_step = True
+
     def __post_init__(self) -> None:
         self.lockstep = self.setup.lockstep
         self.recorder = self.setup.recorder
-        self.buffer_check = BufferCheck(self.setup.model, self.recorder.warn)
+        self.buffer_check = BufferCheck(self.setup.model, self.lockstep, self.recorder.warn)
         self.state = PatternState(self.setup)
         self.outer_optimizer: Optimizer | None = None  # the pattern's optimizer, if any
 
@@ -94,6 +98,10 @@ class Strategy:
 
     def set_factor(self, factor: float) -> None:
         """Scale the gradients of the following backward passes by ``factor``."""
+
+    def leaves(self) -> Iterable[Tensor]:
+        """Return the tensors that stand for the model's parameters in the graph of a loss."""
+        return self.state.params.values()
 
     def check_not_trained_by_hand(self) -> None:
         """Raise an error if the script updates parameters manually in a way that makes the workers diverge.

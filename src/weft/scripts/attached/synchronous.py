@@ -26,6 +26,7 @@ from weft.scripts.script_model import parameters_of
 SKIPS = (
     {Call.BATCH, Call.BACKWARD},
     {Call.BATCH, Call.PARTS},
+    {Call.BATCH, Call.ROWS},
     {Call.BATCH, Call.STEP},
 )
 
@@ -110,7 +111,9 @@ class SynchronousStrategy(Strategy):
         if loss is None:
             return None
         loss = torch.as_tensor(loss).detach()
-        factor = self.gradients.factor
-        weighted = float(loss) * factor if factor else 0.0
+        if len(set(self.lockstep.agree(Call.MEAN, float(loss)))) == 1:  # the script has combined them itself
+            return loss
+        factor = (self.gradients.factor or 0.0) * self.gradients.loss_ratio
+        weighted = float(loss) * factor if factor > 0 else 0.0
         losses = self.lockstep.agree(Call.MEAN, weighted)
         return loss.new_tensor(sum(losses) / len(losses))

@@ -11,6 +11,7 @@ All three pass these events on to the pattern's ``Strategy``, which communicates
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 from torch.optim import Optimizer
@@ -18,6 +19,7 @@ from torch.optim import Optimizer
 from weft.comm.link import Link
 from weft.errors import Incompatible
 from weft.scripts.attached.batch_accounting import BatchAccounting, is_evaluating
+from weft.scripts.attached.global_batch import synchronize_batch_norms
 from weft.scripts.attached.local_batches import LocalBatch, mark, moved
 from weft.scripts.attached.lockstep import Call
 from weft.scripts.attached.loop_checks import LossChecks, OtherOptimizers
@@ -50,20 +52,25 @@ class Training:
         self.unsaved = UnsavedState(setup.model)
         self._timer = LoopTimer(self.link, setup.recorder)
         self._other_optimizers = OtherOptimizers(setup.lockstep)
-        self._loss_checks = LossChecks(
-            world=self.link.world,
-            sums=setup.sums,
-            is_verified=setup.is_verified,
-            warn=setup.recorder.warn,
-        )
+        self._loss_checks = LossChecks(self.link.world, setup.reduction == "sum", setup.recorder.warn)
 
         # Start the pattern, which may replace the parameters with shards.
+        self._convert_batch_norms = partial(synchronize_batch_norms, setup, strategy_class.has_one_model)
+        self._convert_batch_norms()
         self._strategy = strategy_class(setup, self.optimizers, self.gradients, self._timer)
         self.state = self._strategy.state
         self.params = self.state.params
         self.lockstep.reconcile = self._strategy.reconcile
 
         # Hook the script's calls.
+        self.weighting = LossWeighting(
+            setup,
+            self._strategy,
+            self.gradients,
+            self.batches,
+            self.rng,
+            self._loss_checks,
+        )
         self.step_hooks = StepHooks(
             setup,
             self._strategy,
@@ -73,17 +80,10 @@ class Training:
             self.batches,
             self._loss_checks,
             self._other_optimizers,
-        )
-        self._weighting = LossWeighting(
-            setup,
-            self._strategy,
-            self.gradients,
-            self.batches,
-            self.rng,
-            self._loss_checks,
+            self.weighting,
         )
         self.step_hooks.install()
-        self._weighting.install()
+        self.weighting.install()
 
     @property
     def link(self) -> Link:
@@ -111,7 +111,7 @@ class Training:
         # Only training batches count toward a step.
         if not is_evaluating():
             self._timer.add_examples(share.total)
-            self._weighting.weigh_by_size(share)
+            self.weighting.weigh_by_size(share)
             self._loss_checks.on_batch(share, source)
             self._on_training_batch()
 
@@ -124,14 +124,17 @@ class Training:
         self.batches.weigh(count)
         if self.batches.share is None:  # the script loads its own data, so this call is the only sign of a batch
             self._on_training_batch()
-        self._weighting.weigh_by_count(count, counts)
+        self.weighting.weigh_by_count(count, counts)
 
     def _on_training_batch(self) -> None:
         number = self.batches.count_training_batch()
         if number == 1:
+            self._convert_batch_norms()  # the script may have converted its model after run.prepare
             self.unsaved.remember()
         if self.link.world == 1:
             return
+
+        self._strategy.buffer_check.on_batch()
 
         # Look for training that bypasses the prepared optimizers.
         self._other_optimizers.on_batch()

@@ -26,7 +26,7 @@ class Setup:
     Attributes:
         model: All prepared modules, combined into one.
         modules: The prepared modules, as the script calls them.
-        sums: Whether the loss is a sum over examples rather than a mean.
+        reduction: The script's declaration that its loss is a "mean" or a "sum" over the batch, if it has made one.
         trial: The equivalence check, if one is running.
         is_verified: Whether the script has passed the equivalence check.
         cleanup: The callbacks that run in reverse order when training ends.
@@ -38,7 +38,7 @@ class Setup:
     model: nn.Module
     modules: Sequence[nn.Module]
     device: torch.device
-    sums: bool
+    reduction: str | None
     trial: EquivalenceTrial | None
     is_verified: bool
     cleanup: ExitStack = field(default_factory=ExitStack)

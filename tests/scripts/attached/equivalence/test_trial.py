@@ -27,7 +27,7 @@ run = weft.attach()
 class Augmented(Dataset):
     def __len__(self): return 21
     def __getitem__(self, k): return torch.randn(4) + np.random.rand() + random.random(), k % 3
-model, reduction, options = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3)), "mean", dict(batch_size=7)
+model, reduction, options = nn.Sequential(nn.Linear(4, 8), nn.Tanh(), nn.Linear(8, 3)), None, dict(batch_size=7)
 {before}
 optimizer = torch.optim.Adam(model.parameters())
 model, optimizer, loader = run.prepare(model, optimizer, DataLoader(Augmented(), shuffle=True, **options), reduction=reduction)
@@ -57,7 +57,7 @@ CASES = {
     "noise in the loop": ({"loss": "F.cross_entropy(model(x + torch.randn_like(x)), y) * np.random.rand()"}, "^equal"),
     "mask without weigh": (
         {"loss": "model(x)[torch.empty(len(x), 3).bernoulli_(0.5) > 0].square().mean()"},
-        "^Not equal",
+        "^equal",
     ),
     "two views": ({"loss": "model((z := torch.cat([x, x])) + torch.randn_like(z)).square().mean()"}, "inconclusive"),
     "noise per example": (
@@ -65,16 +65,18 @@ CASES = {
         "inconclusive",
     ),
     "global generator": (
-        {"before": "rng = np.random.default_rng(0); np.random.rand = rng.random", "loss": "model(x).square().sum()"},
+        {"before": "rng = np.random.default_rng(0); np.random.rand = rng.random", "loss": "model(x).norm()"},
         "^Not equal",
     ),
     "zero gradients": ({"loss": "0 * model(x).sum()"}, "inconclusive"),
     "loader processes": ({"before": "options['num_workers'] = 1"}, "^equal"),
     "declared sum": ({"before": "reduction = 'sum'", "loss": "model(x).square().sum()"}, "^equal"),
     "weighed tokens": ({"loss": "run.weigh((y > 0).sum()) or F.cross_entropy(model(x), y, ignore_index=0)"}, "^equal"),
-    "handwritten sum": ({"loss": "model(x).square().sum()"}, "^Not equal.* step 1 "),
+    "handwritten sum": ({"loss": "model(x).square().sum()"}, "^equal"),
+    "hidden sum": ({"loss": "model(x).norm().square()"}, "^Not equal.* step 1 "),
+    "synchronized batchnorm": ({"before": "model.insert(1, nn.SyncBatchNorm(8))"}, "^equal .* step.s.$"),
     "labelled half": ({"loss": "model(x)[:2].square().mean()"}, "^Not equal.* step 1 "),
-    "contrastive": ({"loss": "F.cross_entropy(model(x) @ model(x).T, torch.arange(len(x)))"}, "^Not equal"),
+    "contrastive": ({"loss": "F.cross_entropy(model(x) @ model(x).T, y)"}, "^Not equal"),
     "local state": (
         {"before": "bias = 0", "loss": "(model(x) - bias).square().mean()", "after": "bias = x.mean()"},
         "^Not equal.* step 2 ",
@@ -121,7 +123,7 @@ SAVES = "open('log.txt', 'a').write('step\\n') if run.is_main else None; torch.s
 
 
 def test_a_difference_exits_with_3_and_changes_no_file(tmp_path):
-    (tmp_path / "train.py").write_text(source(loss="model(x).sum() if run.step else model(x).mean()", after=SAVES))
+    (tmp_path / "train.py").write_text(source(loss="model(x).norm() if run.step else model(x).mean()", after=SAVES))
     (tmp_path / "model.pt").write_text("last week's model")
     done = weft_command("launch", "-w", "2", "--check-equivalence", "train.py", "--check-equivalence", cwd=tmp_path)
     assert done.returncode == 3, done.stderr

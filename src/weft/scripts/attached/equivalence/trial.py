@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import gc
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -38,13 +38,13 @@ MAX_LOSS_SCALE = 256.0
 MAX_BACKWARDS = 1000  # ends the trial of a script that never steps
 KEPT_BATCHES = 64  # the most batches kept before the first backward pass, so that the disk does not fill up
 CAUSES = """Likely causes:
-  - The loss is a sum over the batch. Write run.prepare(..., reduction="sum"), and divide any term that does not
-    depend on the examples, such as a penalty, by run.workers.
-  - The loss is a mean over something other than examples, such as tokens, a mask or class weights. Call
+  - The loss is a sum over the batch that Weft has not recognized. Write run.prepare(..., reduction="sum"), and divide
+    any term that does not depend on the examples, such as a penalty, by run.workers.
+  - The loss is a mean over tokens or a mask that Weft has not recognized, as inside a compiled model. Call
     run.weigh(count) before backward.
   - An optimizer or a parameter was not prepared. Pass every model and optimizer that trains to one run.prepare.
   - The loss compares examples within a batch, or depends on their position in it. A worker sees only its own part.
-    Use a loss per example, or one loader per kind of example.
+    Compare the results of weft.gather, or use one loader per kind of example.
   - The script updates other state from its local batch. Update it from run.mean(...) or run.gather(...)."""
 
 
@@ -140,10 +140,10 @@ class EquivalenceTrial:
 
     # -- gradients
 
-    def before_backward(self, loss: Tensor | None) -> None:
+    def before_backward(self, losses: Sequence[Tensor]) -> None:
         assert self.model is not None
         prepared = {id(p) for p in self.model.parameters()}
-        for leaf in leaves_behind(None if loss is None else loss.grad_fn):
+        for leaf in leaves_behind(*(loss.grad_fn for loss in losses)):
             if id(leaf) not in prepared:
                 self._outside.setdefault(id(leaf), (leaf, set()))[1].add(self.lockstep.batches)
 
