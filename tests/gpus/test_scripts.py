@@ -24,6 +24,10 @@ def attached(device, kind="", crashes_at=0, attach=weft.attach):
     """Train with clipping, a scaler and a schedule, save within an epoch and at its end, and evaluate."""
     run = attach()
     model, dataset = Net(kind).to(device), examples(33)
+    options = {}
+    if kind == "global":  # the counts and the statistics stay on the GPU
+        model.noise = (nn.BatchNorm1d if attach is Plain else nn.SyncBatchNorm)(4).to(device)
+        options = {"weight": torch.tensor([1.0, 9.0, 3.0], device=device), "ignore_index": 0, "label_smoothing": 0.1}
     optimizer = (torch.optim.SGD if kind == "sparse" else torch.optim.AdamW)(model.parameters(), 0.02)
     scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
     scaler = torch.amp.GradScaler(device, growth_interval=5, enabled=kind != "sparse")
@@ -34,7 +38,7 @@ def attached(device, kind="", crashes_at=0, attach=weft.attach):
             assert x.device.type == device
             optimizer.zero_grad()
             overflows = kind == "overflow" and (x.cpu() == dataset[7][0]).all(1).any()
-            scaler.scale(F.cross_entropy(model(x), y) * (math.inf if overflows else 1)).backward()
+            scaler.scale(F.cross_entropy(model(x), y, **options) * (math.inf if overflows else 1)).backward()
             scaler.unscale_(optimizer)
             nn.utils.clip_grad_norm_(model.layers.parameters(), 0.5)
             scaler.step(optimizer)
@@ -67,7 +71,7 @@ COMMON = [
     (script, pattern)
     for script in (attached, partial(unmodified, **NORM))
     for pattern in ("allreduce", "localsgd every=3", "allreduce compress=topk:0.1")
-]
+] + [(partial(attached, kind="global"), "allreduce")]
 OTHERS = [
     *((partial(attached, kind=kind), "allreduce") for kind in ("overflow", "sparse", "reentrant")),
     (partial(attached, kind="overflow"), "allreduce compress=topk:0.1"),
