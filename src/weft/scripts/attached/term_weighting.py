@@ -105,9 +105,9 @@ class TermWeighting:
             if term.reduction == SUM and not isinstance(count, Tensor) and self._is_constant(term, counts.tolist()):
                 self._add_up(term, sum_ratio)
             elif self.shares_counts:
-                self._set_ratio(term, counts[self.setup.link.rank].abs() / counts.abs().sum() * (world / factor))
+                self._set_ratio(term, fraction_of(counts, self.setup.link.rank) * (world / factor))
             else:
-                self._set_ratio(term, counts[0].abs().sign())
+                self._set_ratio(term, fraction_of(counts, 0))
 
     def _count_of_sum(self, term: Term, examples: int) -> Count | None:
         """Return what a sum is divided by, or None. A number is negated if it counts nothing in the local batch."""
@@ -141,7 +141,8 @@ class TermWeighting:
 
     def scale(self, node: Any, ratio: Count) -> None:
         """Multiply the gradient that reaches ``node`` in the next backward pass."""
-        self._hooks.append(node.register_prehook(partial(scaled, ratio)))
+        if isinstance(ratio, Tensor) or ratio != 1:
+            self._hooks.append(node.register_prehook(partial(scaled, ratio)))
 
     def clear(self) -> None:
         """Remove the hooks, because the script may run another backward pass through the same graph."""
@@ -187,6 +188,14 @@ class TermWeighting:
         return not any(each > least and is_among(each, term.counts(examples)) for each in numbers)
 
 
+def fraction_of(counts: Tensor, rank: int) -> Count:
+    """Return the share of ``rank`` in the total. On a CPU, numbers are much faster than tensors."""
+    if not counts.is_cpu:
+        return counts[rank].abs() / counts.abs().sum()
+    numbers: list[float] = [abs(each) for each in counts.tolist()]
+    return numbers[rank] / (sum(numbers) or 1.0)
+
+
 def count_of_mean(term: Term, examples: int, is_only_mean: bool) -> Count | None:
     """Return the denominator of a mean, or None if the size of the local batch is its weight."""
     if not is_label_mean(term.node):
@@ -214,6 +223,6 @@ def scaled(ratio: Count, gradients: Sequence[Tensor | None]) -> tuple[Tensor | N
 
 def zeroed(ratio: Count, gradients: Sequence[Tensor | None]) -> tuple[Tensor | None, ...]:
     """Replace the gradients of a mean over nothing, which may be NaN, with zeros. Its ``ratio`` is 0 or NaN."""
-    if not isinstance(ratio, Tensor):
-        return tuple(gradients)
-    return tuple(each if each is None else torch.where(ratio > 0, each, 0) for each in gradients)
+    if isinstance(ratio, Tensor):
+        return tuple(each if each is None else torch.where(ratio > 0, each, 0) for each in gradients)
+    return tuple(each if each is None or ratio else torch.zeros_like(each) for each in gradients)
