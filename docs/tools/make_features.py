@@ -34,7 +34,8 @@ This page is generated from the code by `python docs/tools/make_features.py`. A 
 which the linked pages state. `weft explain` checks your own task and options without training.
 """
 NOTES = """
-- Weft rejects an unsupported feature, except that grouping by length and `SyncBatchNorm` fall back with a warning.
+- Weft rejects an unsupported feature, except that grouping by length and a task's `SyncBatchNorm` fall
+  back with a warning.
 - Compression, robust aggregation and staleness give up the result of one process. `ps` has no `--check-equivalence`.
 - `sharded` and `mesh` compress only between replicas. A `mesh` also has the limits of each of its axes.
 - `pipeline` has `microbatches` in place of `accumulate`.

@@ -14,7 +14,6 @@ from torch import Tensor, nn
 import weft
 from weft.engine.facts import Casting
 from weft.engine.feed.batches import BatchLoader
-from weft.engine.model.parameters import sync_batch_norm_warning
 from weft.engine.preflight.outcome import finding_of
 from weft.engine.preflight.probes.buffer_averaging import probe_buffer_averaging
 from weft.patterns.model_parallel.pipeline.data_flow import TaskCall, trace_data_flow
@@ -78,14 +77,6 @@ def test_warning_names_buffers_that_cannot_be_averaged(how: str, named: str) -> 
     )
     assert (f"writes to buffer {named!r} of" in said) if named else not said
     assert all(torch.equal(t, before[name]) for name, t in model.state_dict().items())
-
-
-def test_sync_batch_norm_that_does_not_synchronize_warns() -> None:
-    model = nn.Sequential(nn.Linear(4, 8), nn.SyncBatchNorm(8))
-    assert "'1' of Task's model is a SyncBatchNorm, which does not synchronize" in sync_batch_norm_warning(
-        model, "Task", 2, False
-    )
-    assert sync_batch_norm_warning(model, "Task", 1, True) == sync_batch_norm_warning(model[:1], "Task", 2, False) == ""
 
 
 @pytest.mark.parametrize(

@@ -113,29 +113,6 @@ def max_norm_warning(model: nn.Module, who: str, workers: int) -> str:
     return ""
 
 
-def sync_batch_norm_warning(model: nn.Module, who: str, workers: int, splits: bool) -> str:
-    """Return a warning if the model has a SyncBatchNorm layer and there are several workers, or "".
-
-    The layer does not synchronize, because most patterns create no torch process group. Patterns that split the model
-    (``splits=True``) do create one, but its ranks do not all run the layer on different examples, so Incompatible is
-    raised instead.
-    """
-    name = next((n for n, m in model.named_modules() if isinstance(m, nn.SyncBatchNorm) and m.training), None)
-    if name is None or workers == 1:
-        return ""
-    does = f"{name or 'the root module'!r} of {who}'s model is a SyncBatchNorm, which"
-    remedy = "GroupNorm and LayerNorm give the same result as a single process"
-    if splits:
-        raise Incompatible(
-            f"{does} is not supported when the model is split across workers. {remedy}, so use one of them instead. "
-            "BatchNorm also works, but normalizes each local batch or micro-batch separately."
-        )
-    return (
-        f"{does} does not synchronize statistics across workers here. Like BatchNorm, it normalizes each local batch "
-        f"separately. {remedy}."
-    )
-
-
 def check_not_compiled(model: nn.Module, who: str, in_place: bool) -> None:
     """Raise Incompatible if a model whose blocks must be split or wrapped was compiled by the task.
 
