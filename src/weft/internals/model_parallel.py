@@ -47,13 +47,14 @@ SHARDING = Feature(
         f"{FSDP}._fully_shard": "_init_param_group",
         f"{FSDP}._fsdp_param": "ShardedState",
         f"{FSDP}._fsdp_param:FSDPParam": "_contiguous_orig_stride _get_grad_inner_tensor _orig_size _unsharded_param "
-        "_param_fqn init_dtype_attrs init_unsharded_param mesh_info param_dtype sharded_param sharded_state "
-        "unsharded_param",
+        "_param_fqn init_dtype_attrs init_unsharded_param mesh_info param_dtype reset_sharded_param sharded_param "
+        "sharded_state unsharded_param",
         f"{FSDP}._fsdp_param_group:FSDPCommContext": "post_forward_order",
         f"{FSDP}._fsdp_param_group:FSDPParamGroup": "_all_gather_comm _all_gather_result _orig_dtype "
         "_partial_reduce_output _post_forward_indices _reduce_scatter_comm _register_post_backward_hook "
-        "_reshard_after_forward _sharded_state _training_state all_reduce_grads comm_ctx fsdp_params is_unsharded "
-        "post_backward post_forward pre_backward pre_forward reshard reshard_after_backward unshard wait_for_unshard",
+        "_reshard_after_forward _sharded_state _to_sharded _training_state all_reduce_grads comm_ctx fsdp_params "
+        "is_unsharded post_backward post_forward pre_backward pre_forward reshard reshard_after_backward unshard "
+        "wait_for_unshard",
         f"{FSDP}._fsdp_collectives:AllGatherResult": "all_gather_output all_gather_work",
         f"{FSDP}._fsdp_state:FSDPState": "_fsdp_param_groups _post_forward _post_forward_hook_handle _pre_backward "
         "_pre_forward _pre_forward_hook_handle _register_root_post_backward_final_callback "

@@ -7,7 +7,7 @@ TRAINING = Feature(
     {
         "torch": "_foreach_add _foreach_add_ _foreach_copy_ _foreach_div_ _foreach_mul _foreach_mul_ _foreach_norm "
         "_foreach_sub _foreach_sub_ _foreach_zero_ _amp_foreach_non_finite_check_and_unscale_",
-        "torch:Tensor": "_backward_hooks _base _indices _post_accumulate_grad_hooks _values _version",
+        "torch:Tensor": "_backward_hooks _base _indices _post_accumulate_grad_hooks _use_count _values _version",
         "torch:ops.aten": "_grouped_mm _unsafe_view",
         "torch._C": "DisableTorchFunction _current_autograd_node _has_storage",
         "torch._C._autograd": "_get_sequence_nr",

@@ -44,16 +44,6 @@ class PrunesInPlainLoop(Recipe):
         return super().loss(model, batch)
 
 
-class PrunesInBlock(Recipe):
-    def loss(self, model, batch):
-        def hook(module, args):
-            if self.progress.step == WARM_UP:
-                prune(module.weight)
-
-        with model.layers[1].up.register_forward_pre_hook(hook):
-            return super().loss(model, batch)
-
-
 class RescalesInEvaluate(Recipe):
     """Like RWKV, it halves some weights for validation, and doubles them in the next training pass."""
 
@@ -64,6 +54,7 @@ class RescalesInEvaluate(Recipe):
             self.is_halved = is_halved
             with torch.no_grad():
                 model.layers[0].down.weight.mul_(0.5 if is_halved else 2)
+                model.layers[2].down.weight.data = model.layers[2].down.weight * (0.5 if is_halved else 2)
                 model.layers[1].down.weight.data.mul_(0.5 if is_halved else 2)
 
     def model(self):
@@ -110,7 +101,7 @@ def test_a_write_in_evaluate_reaches_the_shards(tmp_path):
     plain = Recipe()
     plain.model = task.model
     expected = train_reference(plain, **JOB)
-    for k in range(2):
+    for k in range(3):
         expected[f"layers.{k}.down.weight"] /= 2
     model = task.model().double()
     model.load_state_dict(expected)
@@ -122,12 +113,11 @@ def test_a_write_in_evaluate_reaches_the_shards(tmp_path):
 @pytest.mark.parametrize(
     ("task", "pattern", "message"),
     [
-        (PrunesInBlock, Sharded(), r"writes to parameter 'layers\.1\.up\.weight'.*after_update"),
         (PrunesInEvaluate, Sharded(), r"writes to parameter 'layers\.1\.up\.weight'.*after_update"),
         (PrunesInLoss, Sharded(autocast="bf16"), "writes to parameter .*after_update"),
         (PenalizesGradients, Sharded(), "computes gradients itself.*allreduce"),
     ],
-    ids=["block", "evaluate", "autocast", "gradients"],
+    ids=["evaluate", "autocast", "gradients"],
 )
 def test_what_would_give_a_wrong_result_stops_the_run(tmp_path, task, pattern, message):
     with pytest.raises(WeftError, match=message):

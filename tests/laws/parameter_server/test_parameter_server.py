@@ -619,12 +619,9 @@ def test_task_that_writes_and_restores_parameters_gets_a_private_copy(tmp_path: 
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize(
-    ("link", "why"),
-    [("shm", r"wrote to parameter '0\.weight'.*use --link tcp"), ("tcp", r"changes parameter '0\.weight' at step")],
-)
-def test_unexpected_parameter_write_raises(tmp_path: Path, link: str, why: str) -> None:
-    with pytest.raises(MemberFailed, match=f"TaskError: Writes.*{why}"):
+@pytest.mark.parametrize("link", ["shm", "tcp"])
+def test_unexpected_parameter_write_raises(tmp_path: Path, link: str) -> None:
+    with pytest.raises(MemberFailed, match=r"TaskError: Writes.loss writes to parameter '0\.weight' .* at step"):
         train(tmp_path, Writes(4, restores=False), 2, ParameterServer(), cluster="local", batch=24, link=link)
 
 

@@ -368,20 +368,15 @@ class Clamps(Regression):
 class WritesLate(Regression):
     """A task whose ``method`` writes to a parameter in every call, from the third call in a process onward."""
 
-    def __init__(self, method: str, way: str = "in place") -> None:
+    def __init__(self, method: str) -> None:
         super().__init__()
-        self.method, self.way, self.calls = method, way, 0
+        self.method, self.calls = method, 0
 
     def scaled(self, method: str, model: nn.Module) -> None:
         self.calls += method == self.method
         if method != self.method or self.calls < 3:
             return
-        p = next(iter(model.parameters()))
-        with torch.no_grad():
-            if self.way == "in place":
-                p.mul_(2).div_(2)
-            else:
-                p.data = p.data.clone()
+        next(model.parameters()).detach().mul_(2).div_(2)
 
     def loss(self, model: nn.Module, batch: Any) -> Tensor:
         if model.training:
@@ -502,9 +497,9 @@ def test_embedding_with_max_norm_equals_one_process() -> None:
 
 @here
 @multiprocess
-@pytest.mark.parametrize(("method", "way"), [("loss", "in place"), ("evaluate", "moved")])
-def test_a_late_write_to_shared_parameters_raises(method: str, way: str) -> None:
-    task = WritesLate(method, way)
+@pytest.mark.parametrize("method", ["loss", "evaluate"])
+def test_a_late_write_to_shared_parameters_raises(method: str) -> None:
+    task = WritesLate(method)
     told = f"WritesLate.{method} wrote to parameter '0.weight' .*Use -o shared_step=off"
     with pytest.raises(TaskError, match=told):
         in_ranks(task, 2, 24, AllReduce())

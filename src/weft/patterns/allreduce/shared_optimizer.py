@@ -5,9 +5,9 @@ gradients in rank order, and the task's optimizer updates slice r of the paramet
 again. Each of p workers thus does 1/p of the optimizer's work and keeps 1/p of its state, as in ZeRO stage 1
 (Rajbhandari et al. 2020), and no parameters need to be sent.
 
-Parameters may be written only between the two synchronizations, each slice by one rank. A task that writes to them at
-any other time gets an error. If a worker dies in between, the second synchronization fails on all other ranks, so the
-partly updated parameters are never used.
+The shared memory may be written only between the two synchronizations, so a task's own writes go to private copies (see
+``private_copies``). If a worker dies in between, the second synchronization fails on all other ranks, so the partly
+updated parameters are never used.
 """
 
 from __future__ import annotations
@@ -24,15 +24,18 @@ from weft.comm.link import Link, all_gather_object
 from weft.engine.gradients.flat_buffers import FlatBuffers, flat_buffer, movable, owns_storage
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
 from weft.engine.optimizers.optimizer_state import LARGE, describe_state, optimizer_state_by_name, scalar
+from weft.engine.step.exchange import SWITCH
 from weft.engine.training.gradient_all_reduce import GradientAllReduce, StepChecks
 from weft.engine.training.replica import Replica
 from weft.engine.update import ClipNorm, Dense, Entry, Update, norm
-from weft.errors import TaskError
 from weft.patterns.allreduce.pattern import CACHE_LINE_BYTES
+from weft.patterns.allreduce.private_copies import PrivateCopies
 from weft.utils.arithmetic import ceil_div
 from weft.utils.dtype_names import dtype_name
 
 BLOCK = 64 << 10  # elements summed at a time, small enough to stay in the cache
+FLAGS_COLUMN = 2  # of a rank's row of statistics
+HAS_WRITTEN = 2 * SWITCH  # the flag above those of ``request_flags``
 
 
 def why_not_shared_step(
@@ -197,37 +200,26 @@ class SharedStepAllReduce(GradientAllReduce):
         replica.shard_optimizer(self.stepped, self.optimizer_state)
         self.entries: dict[str, Entry] = {n: Dense(s.grad) for n, s in self.slices.items()}
         self.clips = [each for each in replica.chain if isinstance(each, ClipNorm)]
-        self.trained = list(replica.params.values())
-        #: These do not change in a step, because the optimizer writes through ``slices``, which have their own version
-        #: counters.
-        self.versions = [p._version for p in self.trained]
-        self.places = [p.data_ptr() for p in self.trained]
+        self.copies = PrivateCopies(replica.params, link, type(replica.task).__name__)
 
     def _make_buffers(self) -> FlatBuffers:
         return SharedBuffers(self.replica.params, self.link)
 
-    def gradients(self, update: Update) -> Update:
-        if [p._version for p in self.trained] != self.versions:
-            self.check_task("loss")
-        return super().gradients(update)
+    def before_step(self) -> None:
+        self.copies.begin_step()
 
     def check_task(self, method: str) -> None:
-        """Raise TaskError if the task has modified a parameter in shared memory.
+        self.copies.check(method)
 
-        In-place writes through ``p.data`` bypass the version counter and are not detected. Assigning to ``p.data`` is
-        detected at the next validation.
+    def _fill_tail(self, update: Update, is_global: bool) -> None:
+        super()._fill_tail(update, is_global)
+        if self.copies.find_changes():
+            self.rows[self.link.rank, FLAGS_COLUMN] += HAS_WRITTEN
 
-        Args:
-            method: The name of the task method that just ran, for the error message.
-        """
-        kept = zip(self.replica.params.items(), self.versions, self.places, strict=True)
-        for (name, p), version, place in kept:
-            if p._version != version or p.data_ptr() != place:
-                raise TaskError(
-                    f"{type(self.replica.task).__name__}.{method} wrote to parameter {name!r} or replaced its "
-                    "storage. This is not allowed, because all workers on this host share the parameter's memory. "
-                    "Use -o shared_step=off, or write to a copy."
-                )
+    def agree(self, flags: Sequence[float]) -> None:
+        super().agree(flags)
+        if max(flags) >= HAS_WRITTEN:
+            self.copies.publish()
 
     def _combined(self, update: Update, correction: float, presence: list[float]) -> Update:
         """Return the averaged gradients of this rank's slices."""
@@ -255,6 +247,11 @@ class SharedStepAllReduce(GradientAllReduce):
     def after_step(self, step: int) -> None:
         """Wait until every rank has updated its slice."""
         self.link.barrier()
+        self.copies.refresh()
+
+    def close(self) -> None:
+        self.copies.close()
+        super().close()
 
     def optimizer_state(self) -> dict[str, Any]:
         """Gather the optimizer state in single-process format.

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
-import torch
 from torch import Tensor
 
+from weft.engine.model.parameter_writes import WriteWatcher
 from weft.errors import TaskError
 from weft.patterns.parameter_server.pattern import LOST_CHANGE
 
@@ -15,15 +15,18 @@ from weft.patterns.parameter_server.pattern import LOST_CHANGE
 class ChangedParameters:
     """A check that a task does not leave parameters modified on a worker.
 
-    Copying every parameter would be expensive, so only those that the task has written to before are compared. The
-    first write to a parameter is therefore recorded but does not raise an error.
+    Args:
+        who: The task's name, for error messages.
+        restores: Whether the preflight has seen the task write to parameters and restore them.
+        prepare: Receives a parameter's name before the task may write to it.
     """
 
-    def __init__(self, params: Mapping[str, Tensor], who: str) -> None:
-        """Watch ``params`` for changes. ``who`` is the task's name, for error messages."""
+    def __init__(self, params: Mapping[str, Tensor], who: str, restores: bool, prepare: Callable[[str], None]) -> None:
         self.params = params
         self.who = who
-        self.written: set[str] = set()  # the parameters that have ever been written to
+        self.watcher = WriteWatcher(prepare)
+        if restores:
+            self.watcher.expected.update(params)
 
     @contextmanager
     def during(self, method: str, step: int) -> Iterator[None]:
@@ -31,11 +34,11 @@ class ChangedParameters:
 
         ``method`` and ``step`` identify the call in the error message.
         """
-        was = [(p._version, p.data_ptr()) for p in self.params.values()]
-        before = {name: self.params[name].detach().clone() for name in self.written}
-        yield
-        for name, value in before.items():
-            if not torch.equal(self.params[name], value):
-                raise TaskError(f"{self.who}.{method} changes parameter {name!r} at step {step}, {LOST_CHANGE}")
-        now = zip(self.params.items(), was, strict=True)
-        self.written.update(name for (name, p), before_it in now if (p._version, p.data_ptr()) != before_it)
+        self.watcher.begin(self.params)
+        try:
+            yield
+        finally:
+            writes = self.watcher.end()
+        for write in writes:
+            if write.has_changed():
+                raise TaskError(f"{self.who}.{method} {write.describe()} at step {step}, {LOST_CHANGE}")

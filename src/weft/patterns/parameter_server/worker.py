@@ -17,6 +17,7 @@ from weft.codecs.spec import NONE
 from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.gradients.flat_buffers import movable
+from weft.engine.model.self_assignments import SET_DATA
 from weft.engine.step.memory_meter import MemoryMeter
 from weft.engine.update import Dense, Update
 from weft.errors import TaskError
@@ -92,17 +93,24 @@ class ParameterTransfer:
         for buffer, pulled in zip(self.running, self._pulled_buffers, strict=True):
             buffer.copy_(pulled)
 
+    def stop_borrowing(self, name: str) -> None:
+        """Give a parameter its own memory, so that a write reaches neither the server nor the other workers."""
+        p = self.movable.get(name)
+        if self.borrows and p is not None and self._versions.get(name) == p._version:
+            del self._versions[name]
+            SET_DATA(p, p.detach().clone())
+
     def release(self) -> None:
         """Stop using the parameters in a server's shared memory, so that the server can update them in place.
 
         Raises:
-            TaskError: If the task wrote to one of those parameters. Writes through ``p.data`` are not detected.
+            TaskError: If the task wrote to that memory.
         """
         layouts = self.connection.layouts
         borrowed = {piece.name for shard in self.connection.lent for piece in layouts[shard].pieces}
         for name in borrowed & self.movable.keys():
             p = self.movable[name]
-            if p._version != self._versions[name]:
+            if p._version != self._versions.get(name, p._version):
                 raise TaskError(
                     f"{type(self.replica.task).__name__} wrote to parameter {name!r}, whose memory is shared with a "
                     "server and the other workers on this host. Write to a copy, or use --link tcp to disable shared "
@@ -191,7 +199,12 @@ class OrderHandler:
         self.connection = replica.connection
         self.transfer = ParameterTransfer(replica, self.connection, borrows=pattern.borrows(ctx.facts))
         dense = {n: p for n, p in replica.model.named_parameters() if n not in replica.sparse}
-        self.changed = ChangedParameters(dense, type(replica.task).__name__)
+        self.changed = ChangedParameters(
+            dense,
+            type(replica.task).__name__,
+            restores=bool(ctx.facts.side_effects.writes_parameter),
+            prepare=self.transfer.stop_borrowing,
+        )
         self.memory = MemoryMeter(ctx, replica.memory)
         may_pull_newer_rows = bool(replica.sparse) and pattern.runs_ahead
         self.has_exact_parameters = not (may_pull_newer_rows or pattern.predicts or pattern.compress_values != NONE)

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import local, region_of
 from weft.user_code.patching import overriding
 
@@ -82,12 +83,23 @@ def run_experts(
 @contextmanager
 def holding_only(module: nn.Module, shards: Mapping[int, Tensor], count: int) -> Iterator[None]:
     """Make ``module`` look as if it had been built with ``count`` experts, whose parameters are ``shards``."""
+    names = {id(p): name for name, p in module.named_parameters()}
+    with torch._C.DisableTorchFunction():
+        storages = {key: shard.untyped_storage() for key, shard in shards.items()}
     with ExitStack() as stack:
         stack.enter_context(overriding(vars(module), {"num_experts": count}))
         for owner in module.modules():
             parameters = {name: shards[id(p)] for name, p in owner._parameters.items() if p is not None}
             stack.enter_context(overriding(owner._parameters, parameters))
         yield
+    with torch._C.DisableTorchFunction():
+        assigned = [key for key, shard in shards.items() if shard.untyped_storage() is not storages[key]]
+    if assigned:
+        raise Incompatible(
+            f"{type(module).__name__} writes to parameter {names[assigned[0]]!r} of its experts (p.data = ...). That "
+            "would only change a view of this worker's experts. Write in place (p.data.copy_(...)), or move the write "
+            "to the task's after_update(model)."
+        )
 
 
 class TakeRows(torch.autograd.Function):

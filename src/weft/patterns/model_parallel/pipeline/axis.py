@@ -65,7 +65,9 @@ class PipelineAxis(Axis):
 
         self.shared = SharedParameters(model, position)
         ranks = next(ranks for ranks in position.layout.groups(PIPELINE) if position.rank in ranks)
-        self.executor = PipelineExecutor(self.ctx, model, self.facts, self.chosen, position.pipeline_rank, ranks)
+        self.executor = PipelineExecutor(
+            self.ctx, model, self.facts, self.chosen, position.pipeline_rank, ranks, self.shared
+        )
         self.cleanup.callback(self.executor.close)
         self._report_split_backward()
 
@@ -134,6 +136,9 @@ class PipelineAxis(Axis):
         return [results[number] for number in sorted(results)]
 
     # Training
+
+    def begin_step(self) -> None:
+        self.executor.writes.begin_step()
 
     def before_forward(self) -> None:
         self.check_frozen()

@@ -9,6 +9,7 @@ from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
+from weft.engine.model.self_assignments import SET_DATA
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import local, placed_like
 from weft.patterns.model_parallel.layout import PIPELINE
@@ -36,6 +37,8 @@ class BorrowedParameters(TorchFunctionMode):
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         borrowed = {t: self._borrow(t) for t in value_inputs(func, args, kwargs) if t in self.names}
+        if func == SET_DATA and not args[0].is_meta:  # an assignment to the borrowed alias would be lost
+            borrowed.pop(args[0], None)
         if borrowed:
             args, kwargs = tree_map_only(Tensor, lambda t: borrowed.get(t, t), (args, kwargs))
         return func(*with_stand_in(func, args, self.position.device), **(kwargs or {}))

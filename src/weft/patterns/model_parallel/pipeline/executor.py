@@ -29,7 +29,9 @@ from weft.patterns.model_parallel.pipeline.backward import (
     input_gradient,
     needing_gradients,
 )
+from weft.patterns.model_parallel.pipeline.shared_parameters import SharedParameters
 from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel, ignore
+from weft.patterns.model_parallel.pipeline.stage_writes import StageWrites
 from weft.patterns.model_parallel.pipeline.surprises import Needs, Surprise, abandoned, is_abandoned
 from weft.patterns.model_parallel.pipeline.tape import Boundary
 from weft.patterns.model_parallel.pipeline.time_chunks import Wave
@@ -69,6 +71,7 @@ class PipelineExecutor:
         chosen: ChosenPipeline,
         pipeline_rank: int,
         pipeline_group: Sequence[int],
+        shared: SharedParameters,
     ) -> None:
         groups = ctx.groups
         deadline_s = ctx.link.deadline_s
@@ -81,6 +84,7 @@ class PipelineExecutor:
         self.staged.device = ctx.device  # this worker's stages may have no parameters
         self.staged.track_buffers({b.name for b in ctx.facts.model.running}, facts.uses)
         self.staged.may_skip = self.staged.may_repeat = True
+        self.writes = StageWrites(self.staged, shared)
         #: What this worker's stages have lacked, by the number of the micro-batch or call.
         self.needs: dict[int, Needs] = {}
         orders = channel_order(self.program)
@@ -192,7 +196,7 @@ class PipelineExecutor:
     @torch.no_grad()
     def _evaluate_stage(self, stage: int, call: SeededCall, received: Sequence[Tensor] | None) -> Any:
         inputs = Boundary.from_message(received, self.staged.device) if received else None
-        with self._seeded(lambda item: seed_everything(call.seed + item)):
+        with self._seeded(lambda item: seed_everything(call.seed + item)), self.writes.checking():
             return self.staged.run(call.code, self.stages[stage], inputs)
 
     @contextmanager
@@ -313,7 +317,8 @@ class PipelineStep:
 
         # A placeholder batch has zero weight and must not change running buffers.
         written = [] if self.shares[microbatch] else [slot for slot, _ in executor.staged.running]
-        with discard_writes(written), passes.precision():
+        has_pending_backward = bool(self.ran or self.waves or self.later)
+        with discard_writes(written), passes.precision(), executor.writes.checking(piece, has_pending_backward):
             if executor.program.chunks > 1:
                 output = self._wave(stage, microbatch).forward(chunk, inputs, loss)
             else:

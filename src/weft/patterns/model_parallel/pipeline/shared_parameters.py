@@ -29,6 +29,7 @@ class SharedParameters:
         self.position = position
         self.link = position.link_on(PIPELINE)
         self._params = dict(model.named_parameters())
+        self._held = {name: p for name, p in self._params.items() if not p.is_meta}
         self._tied = [name for name in self._params if len(position.holders(name)) > 1]
         self._borrowers: dict[str, set[int]] = {}  # pipeline ranks, by parameter
         self._copies: dict[str, nn.Parameter] = {}  # this worker's, from the latest passes
@@ -36,6 +37,14 @@ class SharedParameters:
     @property
     def has_loans(self) -> bool:
         return bool(self._borrowers)
+
+    def present(self) -> dict[str, nn.Parameter]:
+        """Return the parameters whose values this worker has in ``borrowing``, by name."""
+        return self._held | self._copies
+
+    def is_copy(self, name: str) -> bool:
+        """Return True if another worker holds the parameter, alone or together with this one."""
+        return name in self._copies or name in self._tied
 
     def lend(self, names: Collection[str], rank: int) -> None:
         """Give pipeline worker ``rank`` a copy of these parameters in all following passes."""

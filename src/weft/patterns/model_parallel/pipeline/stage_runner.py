@@ -71,6 +71,8 @@ class StagedModel:
         #: Whether a call may skip blocks, and whether it may repeat them. Otherwise, that raises ``OutOfOrder``.
         self.may_skip = False
         self.may_repeat = False
+        #: Collects ``Tape.rewritten``.
+        self.rewritten: set[torch.Tensor] = set()
         self._undo = ExitStack()
         self._replay = ExitStack()  # closed when the running stage reaches its own items
         self._stand_ins = ExitStack()  # closed when the running stage ends
@@ -252,6 +254,7 @@ class StagedModel:
             return tape.boundary()
         finally:
             self.tape = None
+            self.rewritten |= tape.rewritten
         if tape.received.calls:
             tape.require("the result", result_tensors(result))
         return result

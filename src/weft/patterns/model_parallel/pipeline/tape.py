@@ -28,6 +28,8 @@ from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.model.activation_memory import local_tensor
 from weft.engine.model.blocks import kind_of
 from weft.engine.model.deferred_init import tensors_of
+from weft.engine.model.parameter_writes import METHODS
+from weft.engine.model.self_assignments import GET_DATA
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.pipeline.surprises import Needs, Surprise
 from weft.patterns.model_parallel.torch_functions import value_inputs, with_stand_in
@@ -40,6 +42,7 @@ RANDOM = re.compile(
     r"rand|dropout|bernoulli|multinomial|poisson|gumbel|(normal|uniform|exponential)_?$|^_sample|_gamma"
 )
 IN_PLACE = re.compile(r"[^_]_$|__setitem__|__i(and|or)__")
+ALIASING = (GET_DATA, Tensor.detach)
 META_DEVICE = re.compile(r"\bmeta\b")
 CONTAINERS = {kind.__name__: kind for kind in (tuple, list, dict, torch.Size, *torch.return_types.all_return_types)}
 
@@ -99,6 +102,8 @@ class Tape(TorchFunctionMode):
         self.module = ""  # the latest module that was called
         self.surprise: Surprise | None = None  # the first one, which the task's code may have caught
         self.lacking: list[Tensor] = []  # the tensors that caused it
+        self.rewritten: set[Tensor] = set()  # the parameters of this stage's repeatable writes
+        self._aliased: dict[Tensor, Tensor] = {}  # the parameter behind each result of ``data`` or ``detach``
         self._number = next(self._numbers)
         self._first_keys: dict[int, tuple[int, str]] = {}  # by number: the item that made a tensor, and a key from it
         self._stale: set[int] = set()  # the tensors that an earlier stage has written to, and has not sent
@@ -110,7 +115,10 @@ class Tape(TorchFunctionMode):
         run = partial(func, *with_stand_in(func, args, self.device), **(kwargs or {}))
         name = getattr(func, "__name__", "")
         is_computing = self.is_computing
-        if is_computing:
+        if self._is_repeatable_write(name, inputs):
+            return self._repeat_write(func, inputs[0], args, kwargs or {})
+        is_alias = func in ALIASING and not self.in_module and isinstance(inputs[0], nn.Parameter)
+        if is_computing and not is_alias:  # only a use of the alias needs the values
             self.require(name, inputs)
         if self.in_module:
             return run()
@@ -118,6 +126,8 @@ class Tape(TorchFunctionMode):
         if not (any(hasattr(t, LEARNED) for t in inputs) or (self._counts and RANDOM.search(name))):
             return run()
         result = self._call(name, run, inputs)
+        if is_alias and self._owns(result):
+            self._note_alias(name, result, inputs[0], is_computing)
         if inputs and IN_PLACE.search(name):
             self._note_write(name, inputs[0], is_computing)
             if name in ("squeeze_", "unsqueeze_", "transpose_", "t_") and inputs[0].is_meta:
@@ -135,7 +145,7 @@ class Tape(TorchFunctionMode):
     def require(self, user: str, tensors: list[Tensor]) -> None:
         """Raise Surprise unless this stage has the values of ``tensors``."""
         if lacking := list(filter(self._lacks, tensors)):
-            self.lacking = self.lacking or lacking
+            self.lacking = self.lacking or [self._aliased.get(t, t) for t in lacking]
             keys = [self._first_keys[getattr(t, LEARNED)[1]][1] for t in lacking if self._owns(t)]
             raise self.surprised(f"{user} needs a tensor that this stage does not have", tensors=keys)
 
@@ -208,6 +218,28 @@ class Tape(TorchFunctionMode):
         self.calls.append(call)
         self._offer(name, tensors_of(result))
         return result
+
+    def _note_alias(self, name: str, alias: Tensor, parameter: Tensor, is_computed: bool) -> None:
+        self._aliased[alias] = parameter
+        if is_computed and getattr(alias, LEARNED)[1] in self.outgoing:
+            self.require(name, [parameter])
+
+    def _is_repeatable_write(self, name: str, inputs: list[Tensor]) -> bool:
+        """Return True if a call writes to a parameter, and every stage reaches it and has its other inputs."""
+        if self.item or self.in_module or name not in METHODS or RANDOM.search(name):
+            return False
+        target, *others = inputs
+        is_parameter = isinstance(target, nn.Parameter) and not torch.is_grad_enabled()
+        return (is_parameter or target in self._aliased) and not any(hasattr(t, LEARNED) or t.is_meta for t in others)
+
+    def _repeat_write(self, func: Any, target: Tensor, args: Any, kwargs: Any) -> Tensor:
+        """Make the write in each stage that has the parameter, instead of recording it."""
+        parameter = self._aliased.get(target, target)
+        if not parameter.is_meta:
+            # Other micro-batches may await their backward passes, so the version counter must not change.
+            func(GET_DATA(target if self.is_computing else parameter), *args[1:], **kwargs)
+            self.rewritten.add(parameter)
+        return target
 
     def _note_write(self, name: str, target: Tensor, is_computed: bool) -> None:
         """Make a tensor learned once learned values are written to it, as in ``total += loss``."""

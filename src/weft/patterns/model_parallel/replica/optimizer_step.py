@@ -63,6 +63,7 @@ class OptimizerShards:
         self.params = {n: nn.Parameter(local(p.detach())) for n, p in params.items()} if self.are_plain else params
         self._shard_of: dict[Tensor, Tensor] = {p: self.params[name] for name, p in params.items()}
         self._param_of = {shard: p for p, shard in self._shard_of.items()}
+        self._unsharded = [(p, shard) for p, shard in self._shard_of.items() if type(p) is nn.Parameter]
         self._wrappers: dict[Tensor, Tensor] = {}  # the DTensors of the local state, which are slow to create
         if self.are_plain:
             self._rebind(self._shard_of, lambda value, p: local(value))
@@ -103,6 +104,12 @@ class OptimizerShards:
             self._rebind(self._shard_of, unwrap)
             if self.are_plain:
                 self._wrappers = {value: wrapper for wrapper, value in originals.items()}
+
+    def follow_assignments(self) -> None:
+        """Point the optimizer at the new memory of each unsharded parameter after ``p.data = ...``."""
+        for p, shard in self._unsharded:
+            if p.data_ptr() != shard.data_ptr():
+                shard.data = p.data
 
     def clear_gradients(self) -> None:
         if self.are_plain:

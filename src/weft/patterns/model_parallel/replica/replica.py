@@ -197,6 +197,7 @@ class SplitReplica(Replica):
         )
 
     def apply(self, update: Update) -> None:
+        self.optimizer_shards.follow_assignments()
         with self.optimizer_shards.reading():
             super().apply(update)
         if self.should_retain_memory:

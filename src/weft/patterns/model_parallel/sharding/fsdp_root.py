@@ -25,6 +25,7 @@ from weft.patterns.model_parallel.sharding.backward_entries import hook_entries
 from weft.patterns.model_parallel.sharding.collective_order import compare
 from weft.patterns.model_parallel.sharding.fsdp_hooks import Sharder
 from weft.patterns.model_parallel.sharding.fsdp_unit import CurrentPass, Unit, outside_inference_mode
+from weft.patterns.model_parallel.sharding.late_writes import check_same_writes, digest_of_names
 from weft.patterns.model_parallel.sharding.outside_uses import OutsideUses
 from weft.patterns.model_parallel.sharding.pass_signature import PassSignature
 
@@ -86,7 +87,7 @@ class FSDPRoot:
             with self._uses_in_loss.watching():
                 loss = compute()
             is_compared = is_training and self._needs_agreement
-            is_uniform = agreement.finish(self._prepare_backward(loss, signature) if is_compared else 0)
+            is_uniform = self._finish(agreement, self._prepare_backward(loss, signature) if is_compared else 0)
 
         if not is_training:
             self._skip_backward()
@@ -102,7 +103,7 @@ class FSDPRoot:
             with self._uses_in_evaluation.watching():
                 yield
             self._current.copies.end_pass()
-            agreement.finish()
+            self._finish(agreement)
         self._skip_backward()
 
     @contextmanager
@@ -110,16 +111,25 @@ class FSDPRoot:
         current = self._current
         current.agreement = Agreement(self.link, self._forward_order, self._serve, plan)
         current.requests = []
+        current.changed.clear()
         current.is_forward = True
         try:
             self.state._pre_forward(self.model, (), {})
             yield current.agreement
-            for unit in self.units:
-                unit.end_forward(is_root=unit in self._root_units)
         finally:
             self.state._post_forward(self.model, (), None)
             current.agreement = current.signature = None
             current.is_forward = False
+
+    def _finish(self, agreement: Agreement, signature: int = 0) -> bool:
+        """End a forward pass. Return True if all workers have passed the same ``signature``."""
+        for unit in self.units:
+            unit.end_forward(is_root=unit in self._root_units)
+        changed = self._current.changed
+        is_uniform = agreement.finish(signature + digest_of_names(changed))
+        if not is_uniform:
+            check_same_writes(self.link, changed)
+        return is_uniform
 
     def _prepare_backward(self, loss: Tensor, signature: PassSignature) -> int:
         """Return a hash that is equal on the workers whose backward passes will need the same collectives."""

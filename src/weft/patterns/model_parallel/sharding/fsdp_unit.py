@@ -30,6 +30,7 @@ class CurrentPass:
     requests: list[Request] = field(default_factory=list)  # those of the latest forward pass
     signature: PassSignature | None = None  # set during the forward pass of a loss
     calls: list[BlockCall] = field(default_factory=list)  # those that the signature covers
+    changed: set[str] = field(default_factory=set)  # the parameters that the task has written to
     copies: GatheredCopies = field(default_factory=GatheredCopies)
 
     def note(self, event: tuple[int, ...], values: Any = ()) -> None:
@@ -50,7 +51,7 @@ class Unit:
         self.group = group
         self.gather_request = Request(index)
         self.reduction_request = Request(index, is_reduction=True)
-        self._writes = LateWrites(group.fsdp_params)
+        self._writes = LateWrites(group.fsdp_params, current.changed)
         self._current = current
         self._log = log
         self._first_node = 0  # of the running forward pass
@@ -60,6 +61,9 @@ class Unit:
         self._reduce = group.post_backward
         group.unshard = partial(self._unshard, group.unshard)
         group.reshard = partial(self._reshard, group.reshard)
+        group._to_sharded = partial(self._to_sharded, group._to_sharded)
+        for param in group.fsdp_params:
+            param.reset_sharded_param = partial(self._reset_shard, param.reset_sharded_param)
         group.pre_forward = partial(self._pre_forward, group.pre_forward)
         group.post_forward = partial(self._post_forward, group.post_forward)
         group.pre_backward = partial(self._pre_backward, group.pre_backward)
@@ -97,7 +101,7 @@ class Unit:
         self._needs_reduction = True
 
     def end_forward(self, is_root: bool) -> None:
-        self._writes.end_pass(is_gathered_throughout=is_root or self._is_used_outside)
+        self._writes.end_forward(is_root)
 
     def end_backward(self) -> None:
         """Reduce the gradients, unless the backward pass has already done so."""
@@ -144,11 +148,20 @@ class Unit:
         if not self._is_used_outside:
             reshard()
 
+    def _to_sharded(self, to_sharded: Callable[[], None]) -> None:
+        if self._current.is_forward and (self.stays or self._is_used_outside):
+            return  # the task calls state_dict or load_state_dict, and the pass still needs the parameters
+        self._writes.release()
+        to_sharded()
+
+    def _reset_shard(self, reset: Callable[[], None]) -> None:
+        if not self.group.is_unsharded:  # after load_state_dict, FSDP would take the gathered parameter for a new shard
+            reset()
+
     def _pre_forward(self, pre_forward: Callable[..., Any], *args: Any) -> Any:
         with outside_inference_mode():
             inputs = pre_forward(*args)
-        if self._current.is_forward:
-            self._writes.watch()
+        self._writes.watch()
         self._needs_reduction |= torch.is_grad_enabled()
         self._current.note((self.index, torch.is_grad_enabled()), inputs)
         self._first_node = _get_sequence_nr()
@@ -156,6 +169,8 @@ class Unit:
 
     def _post_forward(self, post_forward: Callable[..., Any], *args: Any) -> Any:
         created = range(self._first_node, _get_sequence_nr())
+        if created and self._current.is_forward and not self.stays and self._writes.has_assignments:
+            self.keep_gathered()  # the backward pass may need the values from before the assignment
         output = post_forward(*args)
         self._current.note((self.index,), output)
         if created and self._current.signature is not None:
@@ -173,6 +188,7 @@ class Unit:
             )
         self._needs_reduction = True
         pre_backward(default_prefetch and self._current.agreement is None)  # a prefetch would win the vote too early
+        self._writes.watch()
 
     def _post_backward(self, *unused: Any) -> None:
         if self._is_used_outside:

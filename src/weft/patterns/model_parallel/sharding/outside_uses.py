@@ -7,13 +7,25 @@ from contextlib import contextmanager
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
-from weft.engine.model.self_assignments import GET_DATA
+from weft.engine.model.self_assignments import GET_DATA, SET_DATA
 from weft.patterns.model_parallel.dtensors import is_safe_when_sharded
 from weft.patterns.model_parallel.torch_functions import SETS_REQUIRES_GRAD
+
+
+def access_data(gathered: Tensor, value: Tensor | None = None) -> Tensor | None:
+    """Return ``gathered.data``, or assign ``value`` to it, in a way that lets ``late_writes`` notice a write."""
+    is_copy = not isinstance(gathered, nn.Parameter)  # only its version counter is watched
+    if value is None:
+        return gathered.detach() if is_copy else gathered.data
+    if is_copy:
+        gathered.detach().copy_(value.detach())
+    else:
+        gathered.data = value
+    return None
 
 
 class OutsideUses:
@@ -28,11 +40,9 @@ class OutsideUses:
             @classmethod
             def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
                 kwargs = kwargs or {}
-                if func == GET_DATA:  # unlike the attribute, detach() lets a write raise the version counter
-                    func = Tensor.detach
                 if not is_safe_when_sharded(func, args, kwargs):
                     args, kwargs = tree_map_only(cls, lambda shard: gather(by_shard[id(shard)]), (args, kwargs))
-                    return func(*args, **kwargs)
+                    return access_data(*args) if func in (GET_DATA, SET_DATA) else func(*args, **kwargs)
                 with torch._C.DisableTorchFunctionSubclass():
                     if func in SETS_REQUIRES_GRAD and hasattr(param := by_shard[id(args[0])], "_unsharded_param"):
                         func(param.unsharded_param, *args[1:], **kwargs)

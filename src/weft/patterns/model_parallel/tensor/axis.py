@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from torch import nn
 from torch.distributed.tensor import DTensor
 
-from weft.patterns.model_parallel.axis import Axis, AxisSetup
+from weft.patterns.model_parallel.axis import Axis, AxisSetup, nested
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.layout import TENSOR
 from weft.patterns.model_parallel.planning.facts import TensorFacts
@@ -20,6 +20,8 @@ from weft.patterns.model_parallel.tensor.parallelize import (
     replicate_parameters,
     tensor_parallel_context,
 )
+from weft.patterns.model_parallel.tensor.write_guard import WriteGuard
+from weft.user_code.patching import Patches
 
 
 class TensorAxis(Axis):
@@ -30,6 +32,7 @@ class TensorAxis(Axis):
         self.first_names = setup.first_names
         self._completed: set[nn.Module] = set()
         setup.cleanup.enter_context(accepting_unused_outputs(self.mesh))
+        self._guard = WriteGuard(self.model, setup.cleanup.enter_context(Patches()))
 
     def apply(self, inner: Callable[[nn.Module], None], part: nn.Module) -> None:
         """Split the planned layers. Parameters that are used with sharded activations become replicated DTensors."""
@@ -49,7 +52,7 @@ class TensorAxis(Axis):
         replicate_parameters(self.model, part, facts.within, self.first_names, self.mesh)
 
     def computing(self) -> AbstractContextManager[Any]:
-        return tensor_parallel_context(self.facts)
+        return nested([tensor_parallel_context(self.facts), self._guard.guarding()])
 
     @contextmanager
     def training(self) -> Iterator[None]:
