@@ -856,6 +856,22 @@ class Unfrozen(Plain):
         model.layers[1].requires_grad_(not 2 <= self.progress.step < 9)
 
 
+class ClipsLate(Plain):
+    """After a warm-up, it clips all weights at the start of the loss, and one layer's further before that runs."""
+
+    def loss(self, model, batch):
+        if not model.training or self.progress.step < 4:
+            return super().loss(model, batch)
+
+        def clip(module, args):
+            module.weight.data.clamp_(-0.3, 0.3)
+
+        for parameter in model.parameters():
+            parameter.data.clamp_(-0.5, 0.5)
+        with model.layers[2].up.register_forward_pre_hook(clip):
+            return super().loss(model, batch)
+
+
 class ReadsOptimizer(Plain):
     """Its hook shrinks the weights that have large gradients, and halves their momentum."""
 
@@ -1088,6 +1104,7 @@ MODELS = [
         rejected={"hooks": HOOK_LIMIT},
         flagged=dict.fromkeys(["diloco", "every_auto"], "state of worker 0"),
     ),
+    Model("late_clipping", ClipsLate, rejected={"ps": "writes to parameter"}),  # docs/parameter_server.md#limits
     Model("vocabulary", WithVocabulary),
     Model("hook_settings", WithSettings, rejected={"hook_settings": HOOK_LIMIT}),
     Model("unfrozen", Unfrozen, rejected={"unfrozen": HOOK_LIMIT}, never=PIPELINES),  # docs/recipes.md

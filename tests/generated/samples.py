@@ -80,6 +80,8 @@ FULL = [
     "unfrozen,overlap,adam,stop",
     "disordered,overlap,workers3,kill",
     "reads_optimizer,sharded,adam,clip,kill",
+    "late_clipping,sharded,accumulate3,kill",
+    "late_clipping,pipeline,adam,stop",
     "stochastic_depth,gossip_complete,accumulate3,out_of_memory",
     "plain,ps,adam,out_of_memory",
     "layerdrop,augmented,federated,autocast_bf16,out_of_memory",

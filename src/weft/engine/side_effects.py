@@ -26,6 +26,7 @@ from weft.engine.inspection.references import reference_identity, references_of
 from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_host_rng, set_generator_state
 from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, Limits, Node, Traversal, is_opaque
 from weft.engine.model.config_changes import is_config
+from weft.engine.model.parameter_writes import undoing_writes
 from weft.engine.model.running_buffers import buffer_slots, discard_writes
 from weft.task import Task
 from weft.utils.tracebacks import is_library
@@ -57,11 +58,11 @@ def undoing_side_effects(task: Task, model: nn.Module, *, has_written_parameters
     excludes iterators, the internals of other libraries, and tensors of over 16 MB.
 
     Args:
-        has_written_parameters: Also restore the model's parameters, which few tasks write in their forward pass.
+        has_written_parameters: Copy the model's parameters in advance, which also undoes writes through their views.
     """
     undos = list(plan_undos(task, model, has_written_parameters))
     gpus = [torch.cuda.current_device()] if torch.cuda.is_initialized() else []
-    with undoing(undos), preserve_global_generators(gpus):
+    with undoing(undos), undoing_writes(model.parameters()), preserve_global_generators(gpus):
         yield
 
 

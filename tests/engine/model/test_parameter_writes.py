@@ -4,7 +4,7 @@ import pytest
 import torch
 from torch import nn
 
-from weft.engine.model.parameter_writes import WriteWatcher
+from weft.engine.model.parameter_writes import WriteWatcher, undoing_writes
 
 
 def perturb_and_restore(p):
@@ -39,3 +39,14 @@ def test_finds_writes_and_whether_they_change_values(access, expected):
     assert torch.equal(p, plain)
     found = [(write.describe(), write.has_changed()) for write in writes]
     assert found == [(f"writes to parameter 'w' ({how})", has_changed) for how, has_changed in expected]
+
+
+def test_undoes_writes_and_assignments():
+    p = nn.Parameter(torch.ones(3))
+    address = p.data_ptr()
+    with undoing_writes([p]), torch.no_grad():
+        p.mul_(2)
+        p.data = p + 1
+        assert p.tolist() == [3, 3, 3]
+    assert p.tolist() == [1, 1, 1]
+    assert p.data_ptr() == address

@@ -37,7 +37,7 @@ WRITES = {
     "zero rows": each(lambda p: p.data[:1].zero_()),
     "assign": each(lambda p: setattr(p, "data", 0.9 * p.data)),
     "assign clipped": each(lambda p: setattr(p, "data", p.data.clamp(-0.15, 0.15))),
-    "assign by batch": each(lambda p: setattr(p, "data", p.data + torch.rand(()))),
+    "add noise": each(lambda p: setattr(p, "data", p.data + torch.rand(()))),
     "vector": lambda m: vector_to_parameters(1.1 * parameters_to_vector(m.parameters()).detach(), m.parameters()),
     "load": lambda m: m.load_state_dict({name: 1.1 * value for name, value in m.state_dict().items()}),
 }
@@ -102,9 +102,9 @@ class Writing(weft.Task):
 
 class WritingInRareBlock(Writing):
     def loss(self, model, batch):
-        x, y = batch
+        x = batch[0]
         is_rare = x[:, 0] == self.data()[0].tensors[0][0, 0]
-        if self.progress.step >= WARM_UP and is_rare.any():
+        if self.progress.step == WARM_UP and is_rare.any():
             model.layers[0](model.first(x), lambda place, module: WRITES["clip data"](module))
         return super().loss(model, batch)
 
@@ -146,6 +146,7 @@ TAKES_EFFECT = {
     "shared step": (Writing(*BEFORE_USE, *AFTER_USE, *DETACHED), AllReduce(shared_step="on"), {}),
     "idle worker": (WritingWithShortBatch(*BEFORE_USE[:2]), AllReduce(shared_step="off"), {"batch": 2}),
     "idle sharing worker": (WritingWithShortBatch(*BEFORE_USE[:2]), AllReduce(shared_step="on"), {"batch": 2}),
+    "checked step": (Writing("", "", "scale data@top", "assign@block"), AllReduce(), {"cluster": "inprocess"}),
     "sharded": (Writing(*BEFORE_USE, *AFTER_USE, *DETACHED), Sharded(), {}),
     "kept gathered": (Writing(*BEFORE_USE, *AFTER_USE), Sharded(reshard=False), {"workers": 3}),
     "tensor": (Writing(*ON_DTENSORS), Tensor(), {}),
@@ -157,7 +158,7 @@ TAKES_EFFECT = {
 
 
 @pytest.mark.parametrize(("task", "pattern", "options"), TAKES_EFFECT.values(), ids=TAKES_EFFECT)
-def test_takes_effect(tmp_path, task, pattern, options):
+def test_takes_effect(tmp_path, strict_warnings, task, pattern, options):
     steps = train(task, pattern, tmp_path, **options)
     assert distance(final_parameters(tmp_path), plain_loop(task, steps)) <= 1e-9
 
@@ -165,8 +166,8 @@ def test_takes_effect(tmp_path, task, pattern, options):
 STOPS = {
     "shared view": (Writing("scale detached@top"), AllReduce(), "'first.weight' through a view.*shared_step=off"),
     "shared after use": (Writing("scale data@end"), AllReduce(), "through p.data after it had used it"),
-    "shared unequal": (Writing("assign by batch@head"), AllReduce(), "different values to parameter 'head.bias'"),
-    "some shards": (WritingInRareBlock(), Sharded(), "'layers.0.up.bias' on only some workers"),
+    "shared unequal": (Writing("add noise@head", ""), AllReduce(), "different values to parameter 'head.bias'"),
+    "some shards": (WritingInRareBlock("", ""), Sharded(), "'layers.0.up.bias' on only some workers"),
     "tensor assignment": (Writing("assign@top"), Tensor(), r"'layers.0.up.weight' \(p.data = ...\).*after_update"),
     "tensor slice": (Writing("zero rows@top"), Tensor(), r"'layers.0.up.weight' \(to a slice\)"),
     "pipeline repeats": (Writing("scale detached@top"), Pipeline(), "changed the values again.*after_update"),

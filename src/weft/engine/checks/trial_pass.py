@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from weft.engine.attributes.attribute_state import Location
 from weft.engine.inspection.rng_state import seed_everything
+from weft.engine.model.parameter_writes import undoing_writes
 from weft.engine.side_effects import (
     discard_buffer_writes,
     preserve_attributes,
@@ -48,7 +49,7 @@ def trial_pass(
 
 @contextmanager
 def isolated(model: nn.Module, seed: int | None = 0, attributes: Sequence[Location] = ()) -> Iterator[None]:
-    """Start without gradients, and restore the model's buffers, its gradients and some ``attributes`` on exit.
+    """Start without gradients, and restore the model's tensors, its gradients and some ``attributes`` on exit.
 
     With a ``seed``, the global generators are seeded, and restored too. With None, each pass gets new random numbers.
     """
@@ -56,6 +57,7 @@ def isolated(model: nn.Module, seed: int | None = 0, attributes: Sequence[Locati
         discard_buffer_writes(model) if seed is None else preserve_model_state(model),
         preserve_attributes(attributes),
         preserve_gradients(model.parameters()),
+        undoing_writes(model.parameters()),
     ):
         model.zero_grad()
         if seed is not None:

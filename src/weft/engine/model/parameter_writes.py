@@ -19,7 +19,8 @@ import torch
 from torch import Tensor
 from torch._C import DisableTorchFunction
 
-from weft.engine.model.self_assignments import is_same_view
+from weft.engine.inspection.fingerprints import LARGE
+from weft.engine.model.self_assignments import GET_DATA, SET_DATA, is_same_view
 from weft.user_code.patching import Patches
 
 #: Wraps an access that may write: (tensor, the method's name or one of the next two, the access itself) -> its result.
@@ -33,7 +34,7 @@ METHODS = (
 )
 INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}  # by their size
 
-_hooks: dict[int, Hook] = {}  # by the ID of a parameter
+_hooks: dict[int, tuple[Hook, ...]] = {}  # by the ID of a parameter, from the outermost to the innermost
 
 
 def intercept_writes(cls: type, hook: Hook, patches: Patches) -> None:
@@ -57,24 +58,47 @@ def intercept_writes(cls: type, hook: Hook, patches: Patches) -> None:
 @functools.cache
 def _dispatch_to_hooks(cls: type) -> None:
     def dispatch(tensor: Tensor, access: str, run: Callable[[], Any]) -> Any:
-        hook = _hooks.get(id(tensor))
-        return run() if hook is None else hook(tensor, access, run)
+        for hook in reversed(_hooks.get(id(tensor), ())):
+            run = partial(hook, tensor, access, run)
+        return run()
 
     intercept_writes(cls, dispatch, Patches())
 
 
 @contextmanager
 def hooking_writes(params: Iterable[Tensor], hook: Hook) -> Iterator[None]:
-    """Send the accesses that may write to ``params`` through ``hook``. A parameter can have one hook at a time."""
+    """Send the accesses that may write to ``params`` through ``hook``."""
     by_id = {id(p): p for p in params}
     for cls in set(map(type, by_id.values())) - {Tensor}:  # subclasses recognize its methods by their identity
         _dispatch_to_hooks(torch.nn.Parameter if issubclass(cls, torch.nn.Parameter) else cls)
-    _hooks.update(dict.fromkeys(by_id, hook))
+    _hooks.update({key: (*_hooks.get(key, ()), hook) for key in by_id})
     try:
         yield
     finally:
         for key in by_id:
-            _hooks.pop(key, None)
+            hooks = _hooks.pop(key)
+            if len(hooks) > 1:
+                _hooks[key] = tuple(each for each in hooks if each is not hook)
+
+
+@contextmanager
+def undoing_writes(params: Iterable[Tensor]) -> Iterator[None]:
+    """Undo the intercepted writes to unsplit ``params`` on exit. A parameter is copied only if it may be written."""
+    originals: dict[Tensor, tuple[Tensor, Tensor]] = {}  # the memory and the values
+
+    def save(p: Tensor, kind: str, run: Callable[[], Any]) -> Any:
+        with DisableTorchFunction():
+            if p not in originals and (p.requires_grad or p.nbytes <= LARGE):  # a frozen model may fill the memory
+                originals[p] = GET_DATA(p), GET_DATA(p).clone()
+        return run()
+
+    try:
+        with hooking_writes((p for p in params if type(p) is torch.nn.Parameter and p.layout is torch.strided), save):
+            yield
+    finally:
+        for p, (memory, values) in originals.items():
+            if memory.untyped_storage().nbytes():  # FSDP frees what it has gathered
+                SET_DATA(p, memory.copy_(values))
 
 
 def digest_of(p: Tensor) -> Tensor | None:

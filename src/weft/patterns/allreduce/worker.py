@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
+import torch
+
+from weft.comm.link import all_gather_object, uncounted
 from weft.engine.checks.divergence import DivergenceCheck
 from weft.engine.checks.equal_replicas import ReplicaComparison
 from weft.engine.checks.finite_values import make_finite_check
 from weft.engine.context import Context
+from weft.engine.model.parameter_writes import digest_of
 from weft.engine.step.exchange import Exchange
 from weft.engine.training.gradient_all_reduce import GradientAllReduce, StepChecks
 from weft.engine.training.replica import Replica
-from weft.engine.update import gradient_transforms
+from weft.engine.update import Update, gradient_transforms
 from weft.patterns.allreduce.bucketed_overlap import OverlappedAllReduce
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.allreduce.robust_mean import RobustMean
@@ -23,6 +27,31 @@ MIN_DIVIDED_BYTES = 4 << 20  # rank 0 saves a smaller model alone, which needs l
 
 class IdenticalReplica(Replica):
     """A replica whose parameters and optimizer state are the same on all ranks, so that any of them can save those."""
+
+    #: Whether a worker without examples takes over the writes that the others' losses have made to parameters.
+    updates_idle_workers = False
+
+    def apply(self, update: Update) -> None:
+        if self.updates_idle_workers and any(self.report.weights) and not all(self.report.weights):
+            self._update_idle_workers()
+        super().apply(update)
+
+    @torch.no_grad()
+    def _update_idle_workers(self) -> None:
+        link = self.link
+        weights = self.report.weights
+        root = next(rank for rank, weight in enumerate(weights) if weight)
+        digests = [(p, digest) for p in self.model.parameters() if (digest := digest_of(p)) is not None]
+        own = torch.stack([digest.to(self.ctx.device) for _, digest in digests]).tolist()
+        with uncounted(link):
+            by_rank = all_gather_object(link, own)
+        idle = [by_rank[rank] for rank, weight in enumerate(weights) if not weight]
+        for index, (p, _) in enumerate(digests):
+            if any(each[index] != by_rank[root][index] for each in idle):
+                values = p.detach().clone(memory_format=torch.contiguous_format)
+                link.broadcast([values], root=root)
+                if not weights[link.rank]:
+                    p.copy_(values)
 
     def state(self) -> dict[str, Any]:
         state = super().state()
@@ -75,6 +104,9 @@ def make_exchange(replica: Replica, pattern: AllReduce) -> Exchange:
         divergence=DivergenceCheck(replica, has_copy=not shares_step),  # a shared step also shares the parameters
         comparison=ReplicaComparison(replica),
     )
+
+    if isinstance(replica, IdenticalReplica):
+        replica.updates_idle_workers = not (is_robust or shares_step)
 
     if is_robust:
         return RobustMean(replica, link, pattern.combine, checks)
