@@ -70,7 +70,8 @@ def hooking_writes(params: Iterable[Tensor], hook: Hook) -> Iterator[None]:
     """Send the accesses that may write to ``params`` through ``hook``."""
     by_id = {id(p): p for p in params}
     for cls in set(map(type, by_id.values())) - {Tensor}:  # subclasses recognize its methods by their identity
-        _dispatch_to_hooks(torch.nn.Parameter if issubclass(cls, torch.nn.Parameter) else cls)
+        base: type = torch.nn.Parameter if issubclass(cls, torch.nn.Parameter) else cls
+        _dispatch_to_hooks(base)
     _hooks.update({key: (*_hooks.get(key, ()), hook) for key in by_id})
     try:
         yield
@@ -99,6 +100,11 @@ def undoing_writes(params: Iterable[Tensor]) -> Iterator[None]:
         for p, (memory, values) in originals.items():
             if memory.untyped_storage().nbytes():  # FSDP frees what it has gathered
                 SET_DATA(p, memory.copy_(values))
+
+
+def count_references(p: Any) -> int:
+    """Return the number of references to a parameter inside torch, which rises when an autograd graph uses it."""
+    return int(p._use_count())
 
 
 def digest_of(p: Tensor) -> Tensor | None:
@@ -171,7 +177,7 @@ class WriteWatcher:
     def begin(self, params: Mapping[str, Tensor]) -> None:
         self._params = params
         with DisableTorchFunction():
-            self._marks = {id(p): (name, p._version, p._use_count()) for name, p in params.items()}
+            self._marks = {id(p): (name, p._version, count_references(p)) for name, p in params.items()}
         self._digests = {name: digest_of(params[name]) for name in self.expected & params.keys()}
         self._hooks.enter_context(hooking_writes(params.values(), self._on_access))
 
@@ -207,7 +213,7 @@ class WriteWatcher:
                     self._prepare(name)
             access = self._accesses[name]
             if not access.has_written:
-                access.follows_use = p._use_count() > references
+                access.follows_use = count_references(p) > references
 
         result = run()
         access.is_assigned |= kind == SETS_DATA

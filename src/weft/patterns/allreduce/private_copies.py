@@ -11,7 +11,7 @@ from torch import Tensor
 
 from weft.comm.link import Link, all_gather_object
 from weft.engine.inspection.fingerprints import checksum
-from weft.engine.model.parameter_writes import GETS_DATA, hooking_writes
+from weft.engine.model.parameter_writes import GETS_DATA, count_references, hooking_writes
 from weft.engine.model.self_assignments import GET_DATA, SET_DATA
 from weft.errors import TaskError
 
@@ -45,7 +45,7 @@ class PrivateCopies:
         self._hooks.close()
 
     def begin_step(self) -> None:
-        self._references = {name: p._use_count() for name, p in self.params.items()}
+        self._references = {name: count_references(p) for name, p in self.params.items()}
         self._used = {}
 
     def _on_access(self, p: Tensor, kind: str, run: Callable[[], Any]) -> Any:
@@ -54,7 +54,7 @@ class PrivateCopies:
             if name in self._private or p._version != self._versions[name]:  # ``check`` reports the latter
                 is_used = False
             else:
-                is_used = p._use_count() > self._references.get(name, p._use_count())
+                is_used = name in self._references and count_references(p) > self._references[name]
                 SET_DATA(p, p.detach().clone())
                 self._private[name] = p
         result = run()

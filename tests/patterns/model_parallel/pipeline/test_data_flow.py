@@ -343,7 +343,8 @@ def test_code_that_runs_once_after_validation_is_rejected_with_a_remedy():
     def rescales_for_inference(net, x):  # as RWKV does
         if getattr(net, "is_rescaled", False) == net.training:
             with torch.no_grad():
-                net.blocks[0].linear.weight.mul_(2 if net.training else 0.5)
+                weight = net.blocks[0].linear.weight
+                weight.copy_(weight * (2 if net.training else 0.5))
             net.is_rescaled = not net.training
         return net.blocks(x)
 
