@@ -50,6 +50,11 @@ class NoisySum(losses.Noisy):
         return super().loss(model, batch) * len(batch[0])
 
 
+class NoisySumWithPenalty(NoisySum):
+    def loss(self, model, batch):
+        return super().loss(model, batch) + 0.01 * sum(p.square().sum() for p in model.parameters())
+
+
 class WeightedWithTrainingNoise(losses.Weighted):
     def loss(self, model, batch):
         x, y = batch
@@ -155,6 +160,7 @@ class ViewsFromCollate(Regression):
         (LateSum, "progress.step = 5"),
         (SumInLastEpoch, SUM),
         (SelectedByHand, "num_examples"),
+        (NoisySumWithPenalty, "weight_decay"),
         (Mispaired, "Gather each view"),
         (TwoMeans, "if it adds several means"),
     ],

@@ -113,11 +113,11 @@ def test_no_warning_if_gradients_can_be_averaged(task):
     ("task", "said"),
     [
         (CountedSum(), "is a sum over the examples.* remove num_examples"),
-        (Constant(), "its num_examples returns 24 for 3 examples and 24 for 5"),
+        (Constant(), "does not count what the loss divides by"),
         (Weighted(), r"def num_examples\(self, batch\)"),
         (RareClassByHandInAList(), r"def num_examples\(self, batch\)"),
         (RareClassByHand(), r"def num_examples\(self, batch\)"),
-        (Boxes(), "divide each by the number of examples"),
+        (Boxes(), "divide the sum of each by the number of examples"),
         (Contrastive(), "depends on which examples are together in a batch"),
     ],
 )

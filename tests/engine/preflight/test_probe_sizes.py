@@ -168,7 +168,7 @@ def test_a_router_loss_hides_no_wrong_weight(is_declared):
         def num_examples(self, batch):
             return len(batch[0])
 
-    assert "is a mean, but not over examples" in finding_about(ByRows("mixtral", "float32", True, True), batch=8)
+    assert "does not count what the loss" in finding_about(ByRows("mixtral", "float32", True, True), batch=8)
 
 
 @pytest.mark.full

@@ -187,7 +187,7 @@ class CountedByExamples(Labeled):
         return len(batch["id"])
 
 
-@allow_warnings("not over examples")
+@allow_warnings("does not count what")
 @pytest.mark.parametrize("task", [Labeled, Summed])
 def test_a_found_weight_applies_only_within_a_client(task, tmp_path):
     options = layout("federated")["pattern_options"] | {"rounds": 3, "stack": "off"}

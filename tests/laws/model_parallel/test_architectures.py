@@ -27,7 +27,7 @@ CI_CELLS = {
     ("nn_encoder", "tensor"),
 }
 #: The models whose result depends on which examples are computed together, with the message that the run must report.
-BATCH_DEPENDENT = {"resnet": "BatchNorm", "mixtral": "load-balancing"}
+BATCH_DEPENDENT = {"resnet": "BatchNorm", "mixtral": "auxiliary loss"}
 NOT_TRANSFORMERS = {"resnet", "convnext", "unet", "lstm"}
 
 

@@ -247,6 +247,8 @@ class Penalized(Mixture):
 class SkipsLayers(Mixture):
     """Each local batch leaves out one layer, or only its result."""
 
+    depends_on_batch_division = True
+
     def __init__(self, runs_all):
         super().__init__()
         self.runs_all = runs_all
@@ -261,7 +263,7 @@ class SkipsLayers(Mixture):
         return F.mse_loss(model.last(model.blocks[2](x).mean(1)), batch[1])
 
 
-@allow_warnings("(depends on which examples are together|reported the error first)")
+@allow_warnings("reported the error first")
 @pytest.mark.parametrize(
     ("task", "message"),
     [

@@ -162,12 +162,6 @@ def wrong_weights(passes: Passes, division: Division, found: Comparison, roundin
     ratio = weight_ratio(a, b, both)
     if abs(ratio * found.second.weight / found.first.weight - 1) <= TOLERANCE:
         return None
-    if abs(ratio * len(second) / len(first) - 1) <= TOLERANCE:
-        return Failed(
-            f"{trial.name}.loss is the mean over examples, but its num_examples returns {found.first.weight:g} for "
-            f"{len(first)} examples and {found.second.weight:g} for {len(second)}. Weft weights "
-            f"{averaged_parts(trial)} by this count, so small batches get the wrong weight. Remove num_examples."
-        )
 
     # In a weighted mean, the ratios of the parts to a third one determine their ratio to each other.
     third = passes.pool.third_part(division)
@@ -199,6 +193,13 @@ def summed(trial: TriedTask) -> Failed:
 
 def other_weights(trial: TriedTask, division: Division, found: Comparison, share: float) -> Failed:
     declared = found.first.weight / (found.first.weight + found.second.weight)
+    if has_own_count(trial.task):
+        return Failed(
+            f"{trial.name}.num_examples does not count what the loss divides by. {len(division.first)} of a batch's "
+            f"{len(division.whole)} examples make up {share:.1%} of the loss's weight, but {declared:.1%} of that "
+            "count. Return exactly the loss's denominator, or remove the method for a cross-entropy or a mean over "
+            "examples."
+        )
     return Failed(
         f"{trial.name}.loss is a mean, but not over examples. {len(division.first)} of a batch's "
         f"{len(division.whole)} examples make up {share:.1%} of its weight, but Weft would give them {declared:.1%}. "
@@ -218,12 +219,23 @@ def class_weights(trial: TriedTask) -> Failed:
 
 def coupling(trial: TriedTask, found: Comparison, may_add_means: bool) -> Failed:
     """Describe a difference between losses. A sum of means over different counts stays equal if a batch is repeated."""
+    if abs(found.whole.loss - found.first.loss - found.second.loss) < abs(found.error) / 2:
+        return nearly_summed(trial)
     advice = f"If it compares examples on purpose, {DECLARE}"
     if may_add_means:
-        advice += ", and if it adds several means, sum each term instead and divide each by the number of examples"
+        advice += ", and if it adds several means, divide the sum of each by the number of examples and a constant"
     return Failed(
         f"{trial.name}.loss depends on which examples are together in a batch ({found.whole.loss:.6g} for a small "
         f"batch, but {found.mean_loss:.6g} on average for its two parts){dependence(trial)}. {advice}.",
+        Cause.COUPLING,
+    )
+
+
+def nearly_summed(trial: TriedTask) -> Failed:
+    return Failed(
+        f"{trial.name}.loss grows with its batch like a sum, but differs from the sum of its parts' losses"
+        f"{dependence(trial)}. If it adds a penalty on the parameters, use the optimizer's weight_decay instead, and "
+        f"if it compares examples on purpose, {DECLARE}.",
         Cause.COUPLING,
     )
 

@@ -11,6 +11,7 @@ import math
 import statistics
 import warnings
 from collections.abc import Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from itertools import chain, takewhile
@@ -23,7 +24,7 @@ from weft.engine.model.rounding import rounding_allowance, rounding_tolerance
 from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.preflight.division import causes
 from weft.engine.preflight.division.examples import Division, ExamplePool
-from weft.engine.preflight.division.passes import Comparison, Passes, difference, norm
+from weft.engine.preflight.division.passes import Comparison, Passes, WithoutNoise, difference, norm
 from weft.engine.preflight.division.whole_batch import WholeBatchCheck
 from weft.engine.preflight.later_steps import at_later_step
 from weft.engine.preflight.outcome import (
@@ -171,9 +172,11 @@ class DivisionCheck:
             # A loss that is random only ``if model.training`` can still show a wrong weight exactly.
             in_eval_mode = self.passes.in_eval_mode
             self.passes.in_eval_mode = set(self.trial.model.modules())
-            exact = self._check_divisions(measures_noise=False)
+            is_sum = self.passes.weigher.weighting.kind == "sum"
+            with WithoutNoise() if is_sum else nullcontext():  # a VAE's noise would hide a penalty in each part
+                exact = self._check_divisions(measures_noise=False)
             self.passes.in_eval_mode = in_eval_mode
-            if isinstance(exact, Failed) and (shows_wrong_weights(exact) or self.pool.lengths):
+            if isinstance(exact, Failed) and (shows_wrong_weights(exact) or is_sum or self.pool.lengths):
                 return exact
         elif outcome == PASSED and self.passes.skipping and not self.trial.is_private:
             return self._check_skipped_code()

@@ -96,6 +96,14 @@ class Operations(TorchFunctionMode):
         return result
 
 
+class WithoutNoise(TorchFunctionMode):
+    """A mode in which standard normal noise is zero, as if each example had drawn that value."""
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = func(*args, **(kwargs or {}))
+        return result.zero_() if func in (torch.randn, torch.randn_like, Tensor.normal_) else result
+
+
 class Passes:
     """Runs the task's loss with its random layers and BatchNorm in eval mode.
 

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from weft.engine.feed.host_counts import has_own_count
+from weft.engine.preflight.division.causes import nearly_summed
 from weft.engine.preflight.outcome import Cause, Failed, Outcome, shows_comparison
 from weft.engine.preflight.tried_task import TriedTask
 from weft.errors import Incompatible
@@ -50,6 +51,8 @@ def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) 
         checked = check(SUMMED)
         if is_acceptable(trial, checked.outcome):
             return checked
+        if shows_comparison(checked.outcome):
+            return summed._replace(outcome=nearly_summed(trial))
     return summed  # the user wants its mean, or it is a sum only in some steps
 
 
