@@ -58,6 +58,7 @@ OTHER_PATHS = {
 }
 NOT_PATHS = """
     address args attack balance cluster collective compress device dtype env faults goal hardware join_at keep_best link
+    reduction
     listen loaders metric name network o partition pattern patterns save_every space stop_early t target text to track
 """
 CALLS = {

@@ -199,8 +199,9 @@ def test_preflight_distinguishes_gradient_errors_from_tf32_rounding(error, own_p
         Tf32Conv, "forward", lambda self, x: seen.add((len(x), torch.backends.cudnn.allow_tf32)) or forward(self, x)
     )
     config = make_config(task := Convolution(error), "allreduce", "local", {}, {}, 46, 2, partition="shuffle", steps=2)
+    task.depends_on_batch_division = True
     facts = preflight(PreflightRequest(task, weft.AllReduce(), config))
-    assert bool(facts.findings.warnings) == bool(error)
+    assert bool(facts.findings.about_loss) == bool(error)
     assert {size for size, may_round in seen if may_round} <= {1, 2, 4, 23}, (
         "only the trial steps, which compare nothing"
     )

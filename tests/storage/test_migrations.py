@@ -133,10 +133,10 @@ def test_only_changes_that_affect_the_settings_are_reported(stored, expected):
 @pytest.mark.parametrize(
     ("release", "expected"),
     [
-        ("0.1.0-8b96ea8", "hooks epochs loading order dtypes scores"),  # it has no codec
-        ("0.1.0-24115124", "hooks epochs order dtypes buckets scores"),
-        ("0.6.0-c8f07f8b", "hooks buckets scores"),
-        ("0.8.0-cd15b3f6", "hooks scores"),
+        ("0.1.0-8b96ea8", "hooks weights epochs loading order dtypes scores"),  # it has no codec
+        ("0.1.0-24115124", "hooks weights epochs order dtypes buckets scores"),
+        ("0.6.0-c8f07f8b", "hooks weights buckets scores"),
+        ("0.8.0-cd15b3f6", "hooks weights scores"),
     ],
 )
 def test_a_run_is_told_only_what_is_newer_than_its_release(release, expected):

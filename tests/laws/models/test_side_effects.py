@@ -13,7 +13,7 @@ from tests.support.reference import Regression, distance, train_reference
 from torch import Tensor, nn
 
 import weft
-from weft.errors import Incompatible, MemberFailed
+from weft.errors import Incompatible
 from weft.finished_run.difference import final_parameters
 
 pytestmark = pytest.mark.full
@@ -39,13 +39,13 @@ class Spectral(Regression):
 @pytest.mark.parametrize(
     ("pattern", "options"),
     [
-        pytest.param("pipeline", {}, marks=pytest.mark.multiprocess),
+        pytest.param("pipeline", {"microbatches": 2}, marks=pytest.mark.multiprocess),
         pytest.param("allreduce", {"accumulate": 2}, marks=pytest.mark.unit),
     ],
 )
 @pytest.mark.usefixtures("split_finely")
-def test_warns_about_buffers_updated_per_microbatch(pattern: str, options: dict[str, int], tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match="weight_u.*once per micro-batch"):
+def test_rejects_buffers_updated_per_microbatch(pattern: str, options: dict[str, int], tmp_path: Path) -> None:
+    with pytest.raises(weft.ConfigError, match=r"weight_u.*in each forward pass"):
         distance_to_reference(Spectral(), pattern, tmp_path, **options)
 
 
@@ -94,8 +94,8 @@ class Centered(Regression):
 
 
 @pytest.mark.unit
-def test_warns_about_data_dependent_initialization(tmp_path: Path) -> None:
-    with pytest.warns(UserWarning, match=r"'2\.mean' from the examples"), pytest.raises(MemberFailed):
+def test_rejects_data_dependent_initialization(tmp_path: Path) -> None:
+    with pytest.raises(weft.ConfigError, match=r"'2\.mean' from the examples"):
         distance_to_reference(Centered(), "allreduce", tmp_path)
 
 

@@ -263,7 +263,9 @@ def test_warns_about_a_checkpoint_without_attributes(tmp_path: Path, monkeypatch
 
 @pytest.mark.unit
 @pytest.mark.parametrize(("task", "is_told"), [(Centered(), True), (Centered(reads=False), False), (Counting(), False)])
-def test_warns_about_a_running_mean_that_is_not_a_buffer(task: weft.Task, is_told: bool) -> None:
-    warnings = preflight_facts(task, AllReduce()).findings.warnings
-    assert any(re.search(r"model.0.mean.*register_buffer", text) for text in warnings) == is_told
-    assert is_told or not warnings
+def test_a_running_mean_that_is_not_a_buffer_is_rejected(task: weft.Task, is_told: bool) -> None:
+    if is_told:
+        with pytest.raises(weft.ConfigError, match=r"model.0.mean.*register_buffer"):
+            preflight_facts(task, AllReduce())
+    else:
+        assert not preflight_facts(task, AllReduce()).findings.warnings

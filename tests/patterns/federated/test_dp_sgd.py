@@ -97,6 +97,7 @@ def test_steps_equal_those_of_opacus_with_the_same_samples_and_noise(method, mon
         load=load,
         batch=6,
         seed=0,
+        weigher=None,
         least_examples=1,
         check_writes=lambda: None,
         gradients=ClippedGradients(task, model, load, 0.7, method),

@@ -250,7 +250,9 @@ class AttachedRun:
         Args:
             value: A number, a tensor, or a dict of them.
             weight: This worker's weight. Defaults to its number of examples in the current batch, or in the whole loop
-                once that has ended. After ``weigh``, or the backward pass of a cross-entropy, it is that count.
+                once that has ended. After ``weigh``, it is that count. A training loss with one cross-entropy is
+                weighted by its denominator, so pass the tensor itself if it has class weights. Pass a weight for any
+                other mean over labels, such as a validation loss.
 
         Example:
             run.log(loss=run.mean(loss))

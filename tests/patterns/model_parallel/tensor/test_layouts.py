@@ -158,7 +158,7 @@ class Tokens(weft.Task):
         return list(TOKENS), list(TOKENS)
 
     def loss(self, model, batch):
-        return F.cross_entropy(model(batch).flatten(0, 1), batch.roll(1).flatten())
+        return F.cross_entropy(model(batch).flatten(0, 1), batch.roll(1, dims=1).flatten())
 
     def optimizer(self, params):
         return torch.optim.SGD(params, lr=0.1)
