@@ -219,7 +219,7 @@ def class_weights(trial: TriedTask) -> Failed:
 
 def coupling(trial: TriedTask, found: Comparison, may_add_means: bool) -> Failed:
     """Describe a difference between losses. A sum of means over different counts stays equal if a batch is repeated."""
-    if abs(found.whole.loss - found.first.loss - found.second.loss) < abs(found.error) / 2:
+    if abs(found.whole.loss - found.first.loss - found.second.loss) < abs(found.error) / 5:
         return nearly_summed(trial)
     advice = f"If it compares examples on purpose, {DECLARE}"
     if may_add_means:

@@ -10,6 +10,7 @@ from weft.engine.preflight.division.causes import nearly_summed
 from weft.engine.preflight.outcome import Cause, Failed, Outcome, shows_comparison
 from weft.engine.preflight.tried_task import TriedTask
 from weft.errors import Incompatible
+from weft.task_support.progress import read_fields
 from weft.utils.run_origin import LossWeighting
 
 BY_EXAMPLES = LossWeighting()
@@ -51,7 +52,7 @@ def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) 
         checked = check(SUMMED)
         if is_acceptable(trial, checked.outcome):
             return checked
-        if shows_comparison(checked.outcome):
+        if shows_comparison(checked.outcome) and not read_fields(trial.task):
             return summed._replace(outcome=nearly_summed(trial))
     return summed  # the user wants its mean, or it is a sum only in some steps
 
