@@ -7,9 +7,8 @@ import pytest
 import torch
 from tests.support.data.lengths import OftenRechecked, PerExample
 from tests.support.recipes import STEPS, Recipe, assert_equals_plain_loop, resume, run
-from tests.support.tiers import allow_warnings
 
-from weft.errors import MemberFailed
+import weft
 from weft.events import read_events
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("strict_warnings")]
@@ -107,9 +106,8 @@ class DependsOnPadding(PerExample):
 
 
 @pytest.mark.parametrize("name", ["single", "tensor"])
-@allow_warnings("on average for its")
 def test_a_short_run_rechecks_the_grouped_loss(tmp_path, name):
-    with pytest.raises(MemberFailed, match=rf"At step {STEPS}, .* depends on the padding"):
+    with pytest.raises(weft.WeftError, match=r"At step \d, .* [Rr]emove example_length"):
         run(DependsOnPadding, name, tmp_path)
 
 

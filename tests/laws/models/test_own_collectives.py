@@ -45,12 +45,15 @@ class Counting(Recipe):
         (weft.Pipeline, "share each batch"),
     ],
 )
-def test_the_warning_names_the_cause(pattern, said):
-    (warning,) = (
-        text for text in facts_of(Counting(), pattern(), batch=8).findings.warnings if "torch.distributed" in text
-    )
-    assert said in warning
-    assert "--pattern" not in warning
+def test_the_message_names_the_cause(pattern, said):
+    try:
+        texts = facts_of(Counting(), pattern(), batch=8).findings.warnings
+    except Incompatible as error:
+        texts = [str(error)]
+    (message,) = (text for text in texts if "torch.distributed" in text)
+    assert said in message
+    assert ("depends_on_batch_division" in message) == ("finds none" in said), "only a confirmed difference stops"
+    assert "--pattern" not in message
 
 
 @pytest.mark.multiprocess

@@ -251,7 +251,7 @@ def test_mistakes_are_still_found(facts_of):
             model[4].mlp[0].weight.register_hook(torch.sign)
             return model
 
-    assert "is a sum over the examples" in facts_of(Summed()).findings.about_loss
+    assert facts_of(Summed()).findings.weighting.kind == "sum"
     assert ShardingFacts.of(facts_of(Penalized())).used_outside == ["4.mlp.0.weight"]
     with pytest.raises(Incompatible, match="gradient hook"):
         facts_of(Hooked())

@@ -233,7 +233,7 @@ def coupling(trial: TriedTask, found: Comparison, may_add_means: bool) -> Failed
 
 def nearly_summed(trial: TriedTask) -> Failed:
     return Failed(
-        f"{trial.name}.loss grows with its batch like a sum, but differs from the sum of its parts' losses"
+        f"{trial.name}.loss depends on which examples are together in a batch, and is nearly a sum over them"
         f"{dependence(trial)}. If it adds a penalty on the parameters, use the optimizer's weight_decay instead, and "
         f"if it compares examples on purpose, {DECLARE}.",
         Cause.COUPLING,
