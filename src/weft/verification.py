@@ -82,7 +82,11 @@ FATAL: Mapping[Check, type[WeftError]] = {
 
 
 #: The last sentence of an error about a result that depends on how a batch is divided.
-ACCEPT_DIVISION = "To accept the difference instead, set depends_on_batch_division = True on the task."
+def how_to_accept(declaration: str) -> str:
+    return f"To accept the difference instead, set {declaration} = True on the task."
+
+
+ACCEPT_DIVISION = how_to_accept("depends_on_batch_division")
 
 
 def check_warning(text: str) -> str:

@@ -31,7 +31,7 @@ def check_close(actual: Weights, expected: Weights, first_weights: Weights, tole
     for name, first in first_weights.items():
         error = (actual[name] - expected[name]).norm()
         change = (expected[name] - first).norm()
-        assert error <= tolerance * change, f"The change of {name} differs from a plain loop's by {error / change:.1%}."
+        assert error <= tolerance * change, f"The change of {name} differs from a plain loop's by {error / change:.1e}."
 
 
 def train_plainly(

@@ -60,6 +60,8 @@ def test_a_late_difference_equals_allreduce(tmp_path, route, ranks, replicas):
 class SometimesDeeper(Changing):
     """Some micro-batches run a block that the last one of the step skips, and the GPUs differ in that."""
 
+    depends_on_batch_division = True
+
     def loss(self, model, batch):
         route = (0, 1, 2) if batch[0][0, 0] > 0.5 else (0, 2)
         return nn.functional.mse_loss(model(batch[0], route), batch[1])

@@ -174,7 +174,7 @@ def check_summed_loss(folder: RunFolder, config: Config, facts: Facts) -> None:
         "This run's loss is a sum over the examples. An earlier version of Weft has averaged it over the parts of each "
         "batch, but this one adds them up as a single process does, which would make the gradients larger. "
         f"Continue with the same gradients: {resume('mean')}\n"
-        f"Or adapt the learning rate and any clipping to the sum, and use: {resume('sum')}"
+        f"To train the sum instead, adapt the learning rate and any clipping, and run: {resume('sum')}"
     )
 
 

@@ -191,9 +191,8 @@ def cause(equivalence: Equivalence, run: CheckedRun) -> str:
         return why
     if equivalence.agrees_by_shares:
         about_loss = facts.findings.about_loss or (
-            "The loss of a batch is not the mean of its local batches' losses, weighted by num_examples. If it is a "
-            "sum, return a mean. If it is a mean over something other than examples (unpadded tokens, or targets "
-            "with class weights), define num_examples(self, batch) to return that count. If it compares examples (a "
+            "The losses of the local batches do not add up to that of their batch. If the loss is a mean that you "
+            "mask by hand, define num_examples(self, batch) to return its denominator. If it compares examples (a "
             "contrastive loss, or a norm over the batch), it depends on how the batch is split"
         )
         return (

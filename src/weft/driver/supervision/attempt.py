@@ -54,7 +54,7 @@ from weft.utils.manual_pages import with_page
 from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
 from weft.utils.start_timeline import finish_timeline, mark_start, record_phase
-from weft.verification import Check, Verifier
+from weft.verification import Check, Verifier, how_to_accept
 
 logger = logging.getLogger(__name__)
 
@@ -290,7 +290,7 @@ class Attempt:
         if declaration in self.run.prepared.facts.task.declarations:
             Verifier(self.log.emit).skipped(Check(check), f"The run accepts a difference under {declaration}.")
         elif not self.halt_text:
-            self.halt_text = f"{text} If the difference is intended, set {declaration} = True on the task."
+            self.halt_text = f"{text} {how_to_accept(declaration)}"
             self.run.session.request_stop()
 
     def on_exit(self, exited: Exited) -> None:

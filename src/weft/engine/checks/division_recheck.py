@@ -33,7 +33,6 @@ FIRST_STEP = 16
 GROWTH = 4  # of the intervals
 TIME_SHARE = 0.01  # of the run, for all comparisons
 SHORTEST_RUN_S = 600.0  # a shorter run gets the time of this one
-NORMALIZES = "BatchNorm is in training mode"
 REMEDY = (
     "If the loss has become a mean over something else, define num_examples(self, batch). If it has begun to compare "
     "examples, collect them with weft.gather."
@@ -94,6 +93,7 @@ class DivisionRecheck:
         self._trials: list[int] = []
         self._first_step = 0
         self._started_s = 0.0
+        self._normalizes = False  # whether the latest comparison has found a BatchNorm in training mode
 
     def before_step(self, indices: Indices, memory: PeakMemory | None) -> None:
         """Compare the local batch at ``indices`` with its parts, if that is due. All ranks call this.
@@ -121,7 +121,7 @@ class DivisionRecheck:
 
     def _respond(self, finding: str, is_decisive: bool) -> None:
         is_undoable = self.chosen == "undoable"
-        changes_workers = self.is_fixed and NORMALIZES not in finding  # BatchNorm is known to be local
+        changes_workers = self.is_fixed and not self._normalizes  # BatchNorm is known to be local
         if is_undoable and (is_decisive or not changes_workers):
             raise ChangedLoss(finding)
         remedy = "Remove example_length." if self.chosen == "grouped" else REMEDY
@@ -197,7 +197,8 @@ class DivisionRecheck:
         random_layers = [module for module in model.modules() if is_random_layer(module, facts)]
         with torch.enable_grad(), passes.trying(facts.computes_gradients), in_eval_mode(random_layers):
             comparison = passes.compare(batches, facts.dtype)
-            normalizes = passes.largest(has_batch_norm(model))  # then noise in the losses does not matter
+            normalizes = bool(passes.largest(has_batch_norm(model)))  # then noise in the losses does not matter
+            self._normalizes = normalizes
             if normalizes and not self.chosen:
                 return self._give_up("BatchNorm normalizes each part of a batch separately.")
             error = math.inf if normalizes else comparison.confirmed_error()
@@ -213,7 +214,7 @@ class DivisionRecheck:
         if comparison.own_error is None or (abs(comparison.own_error) <= 1 and not normalizes):
             return ""  # another rank reports it
         finding = comparison.losses.describe(ctx.task, size, num_parts)
-        return f"{NORMALIZES}, and {finding}" if normalizes else finding
+        return f"BatchNorm is in training mode, and {finding}" if normalizes else finding
 
     def _give_up(self, why: str) -> str:
         self._due = []

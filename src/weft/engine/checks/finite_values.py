@@ -24,7 +24,7 @@ CODEC_ADVICE = "If you compress gradients, note that compress=fp16 overflows abo
 MESSAGES = (
     "The loss is {value} on {where}, so no update was made. Lower the learning rate, set -o clip_norm=1.0, or check "
     "the examples. If the loss averages over only some targets (ignore_index, a mask), a batch may have had no such "
-    "targets. Define num_examples(self, batch) to return how many there are.",
+    "targets. Use a larger batch, and for a mask of your own, define num_examples(self, batch) to count them.",
     "A gradient is NaN or infinite on {where}, although the loss was finite. " + GRADIENT_ADVICE,
     "Parameter {value!r} is NaN or infinite on {where}. " + f"{GRADIENT_ADVICE} {CODEC_ADVICE}",
 )

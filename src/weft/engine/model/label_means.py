@@ -35,12 +35,15 @@ class LabelMean(NamedTuple):
 
 
 class LabelMeanCalls(TorchFunctionMode):
-    """A mode that collects such means in ``found``. It needs no gradients, but slows down every operation a little."""
+    """A mode that collects the means over labels in ``found``, and their values in ``results``.
+
+    It works without an autograd graph, but slows down every operation a little.
+    """
 
     def __init__(self) -> None:
         super().__init__()
         self.found: list[LabelMean] = []
-        self.has_gradient: list[bool] = []  # for each of them
+        self.results: list[Tensor] = []
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         kwargs = kwargs or {}
@@ -50,17 +53,12 @@ class LabelMeanCalls(TorchFunctionMode):
             ignore_index = IGNORE_INDEX if kwargs["ignore_index"] is None else kwargs["ignore_index"]
             if not target.is_floating_point():  # probabilities have no ignored labels
                 self.found.append(LabelMean(target, kwargs["weight"], ignore_index))
-                self.has_gradient.append(result.requires_grad)
+                self.results.append(result)
         return result
 
 
-def label_means_in(loss: Tensor) -> list[LabelMean]:
-    """Return the means that are terms of ``loss``, according to its autograd graph. This never waits for a GPU."""
-    return [label_mean_of(node) for node in terms_of(loss) if is_label_mean(node)]
-
-
-def terms_of(loss: Tensor) -> Iterator[Any]:
-    """Yield the autograd nodes whose results ``loss`` combines through arithmetic."""
+def label_mean_nodes(loss: Tensor) -> Iterator[Any]:
+    """Yield the autograd nodes of the means that ``loss`` combines through arithmetic. This never waits for a GPU."""
     left = [loss.grad_fn]
     seen = set()
     while left:
@@ -68,10 +66,14 @@ def terms_of(loss: Tensor) -> Iterator[Any]:
         if node is None or node in seen:
             continue
         seen.add(node)
-        if node.name().partition("Backward")[0] in ARITHMETIC:
-            left += [source for source, _ in node.next_functions]
-        else:
+        if is_label_mean(node):
             yield node
+        elif kind_of(node) in ARITHMETIC:
+            left += [source for source, _ in node.next_functions]
+
+
+def kind_of(node: Any) -> str:
+    return str(node.name().partition("Backward")[0])
 
 
 def is_label_mean(node: Any) -> bool:

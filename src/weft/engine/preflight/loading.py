@@ -45,6 +45,7 @@ from weft.task_support.progress import read_fields
 from weft.utils.name_lists import abbreviate_names
 from weft.utils.run_origin import Sample
 from weft.utils.tracebacks import one_line
+from weft.verification import how_to_accept
 
 PROBE_EXAMPLES = 4
 MAX_REWRITTEN_BYTES = 1 << 27  # of all workers together, because each receives the others' for a checkpoint
@@ -215,7 +216,7 @@ def probe_stream(task: Task, name: str, config: Config) -> dict[str, Any]:
         if task.live_data or config.accepts_differences:
             return facts
         if config.partition == DIVIDED and not indivisible_stage(stream):
-            raise DataError(f"{facts['unsaved']} If the difference is intended, set live_data = True on the task.")
+            raise DataError(f"{facts['unsaved']} {how_to_accept('live_data')}")
         facts["may_be_endless"] = max(config.workers, config.max_workers) > 1 and not is_finite(new_copy(), config.seed)
         return facts
 

@@ -359,7 +359,7 @@ def weightings_of(means: LabelMeanCalls, examples: float) -> list[LossWeighting]
     by_denominator: dict[float, LossWeighting] = {}
     for index, mean in enumerate(means.found):
         denominator = float(mean.denominator())
-        if means.has_gradient[index] and denominator > 0 and denominator not in by_denominator:
+        if means.results[index].requires_grad and denominator > 0 and denominator not in by_denominator:
             has_class_weights = mean.class_weights is not None and len(mean.class_weights.unique()) > 1
             by_denominator[denominator] = LossWeighting(
                 kind="labels",

@@ -78,7 +78,7 @@ class WorkerModel:
         self.total_examples = 0.0  # the total number of examples in those batches in this step, as far as it is known
         self.local_weight = 0.0  # the weight of this worker's local batch
         self.global_examples = 0  # the size of this step's global batch
-        #: Its share of the step's examples, which weights its buffers if its labels weight its loss.
+        #: The weight of this worker's buffers in their average, or None if that is the weight of its loss.
         self.example_share: float | None = None
         self.averaging_link: Link = SoloLink()  # connects the workers whose gradients are averaged
         self.exact_weight = 0.0  # their total weight in this step, if they have called ``agree_on_weight``

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 
 from weft.codecs.spec import NONE
 from weft.engine.facts import Facts
-from weft.engine.model.label_means import LabelMean, LabelMeanCalls, is_label_mean, label_mean_of, terms_of
+from weft.engine.model.label_means import LabelMean, LabelMeanCalls, label_mean_nodes, label_mean_of
 from weft.engine.pattern import Pattern
 from weft.task import Task
 from weft.task_support.loss_sums import plain_loss_sums
@@ -47,7 +47,7 @@ class Correction(NamedTuple):
 
 
 class LossWeigher:
-    """Runs forward passes, and returns the ``Correction`` of each. It never waits for a GPU.
+    """A wrapper of forward passes that returns the ``Correction`` of each, without waiting for a GPU.
 
     Args:
         unit: The number of labels that count as one example.
@@ -100,12 +100,13 @@ class LossWeigher:
         loss, mean = self._find_mean(forward)
         if not isinstance(loss, Tensor) or loss.dim():
             return loss, Correction()
-        value = loss.detach()
         if mean is None:  # the task has skipped the cross-entropy, or has another objective in this step
-            weight = torch.where(value == 0, self.least, 1.0)
+            weight = torch.where(loss.detach() == 0, self.least, 1.0)
         else:
             weight = mean.denominator() / (examples * self.unit)
-            is_guarded = (weight == 0) & ~value.isnan()
+            if weight.is_cpu and (factor := weight.item()):  # the usual case, in which the rest changes nothing
+                return loss, Correction(weight=factor)
+            is_guarded = (weight == 0) & ~loss.detach().isnan()
             weight = weight.masked_fill(is_guarded, self.least)
             if mean.class_weights is not None:
                 zero_unweighted_gradients(loss, weight)
@@ -115,14 +116,14 @@ class LossWeigher:
         """Watch the calls of ``forward``, until one pass has shown that reading its graph finds the same mean."""
         if self._reads_graph:
             loss = forward()
-            nodes = label_mean_nodes(loss)
+            nodes = nodes_in(loss)
             self._reads_graph = len(nodes) == 1  # otherwise the loss has changed its form
             return loss, label_mean_of(nodes[0]) if nodes else None
 
         with LabelMeanCalls() as calls:
             loss = forward()
         if self._may_read_graph:
-            self._reads_graph = len(calls.found) == len(label_mean_nodes(loss)) == 1
+            self._reads_graph = len(calls.found) == len(nodes_in(loss)) == 1
         index = self.weighting.index
         return loss, calls.found[index] if index < len(calls.found) else None
 
@@ -136,8 +137,8 @@ class LossWeigher:
         return loss.double() * (correction.loss * count), count
 
 
-def label_mean_nodes(loss: Any) -> list[Any]:
-    return list(filter(is_label_mean, terms_of(loss))) if isinstance(loss, Tensor) else []
+def nodes_in(output: Any) -> list[Any]:
+    return list(label_mean_nodes(output)) if isinstance(output, Tensor) else []
 
 
 def zero_unweighted_gradients(loss: Tensor, weight: Tensor) -> None:

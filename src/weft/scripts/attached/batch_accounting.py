@@ -7,7 +7,7 @@ import contextlib
 import torch
 from torch import Tensor
 
-from weft.engine.model.label_means import LabelMean, label_means_in
+from weft.engine.model.label_means import LabelMean, label_mean_nodes, label_mean_of
 from weft.scripts.attached.local_batches import LocalBatch
 from weft.scripts.attached.training_setup import Setup
 
@@ -43,7 +43,7 @@ class BatchAccounting:
         mean = self.label_mean
         if isinstance(value, Tensor) and value.requires_grad:
             with contextlib.suppress(RuntimeError, ValueError):  # backward has freed the graph, or it has no such mean
-                (mean,) = label_means_in(value)
+                (mean,) = map(label_mean_of, label_mean_nodes(value))
         elif mean is not None and mean.class_weights is not None:
             mean = None  # class weights apply to the loss, but not to other metrics such as the accuracy
         if mean is not None and self.share is not None:

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from weft.engine.model.label_means import ARITHMETIC, MEAN, is_label_mean, label_mean_of
+from weft.engine.model.label_means import ARITHMETIC, MEAN, is_label_mean, kind_of, label_mean_of
 
 SUM = 2  # torch's code for this reduction
 MIN_LOSS_SCALE = 256
@@ -84,10 +84,6 @@ def is_loss_scale(factor: float | Tensor) -> bool:
 
 def is_among(number: float, others: Sequence[float]) -> bool:
     return any(math.isclose(number, each, rel_tol=1e-6) for each in others)
-
-
-def kind_of(node: Any) -> str:
-    return str(node.name().partition("Backward")[0])
 
 
 def input_shape(node: Any, position: int = 0) -> Sequence[int]:

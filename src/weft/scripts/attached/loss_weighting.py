@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from weft.engine.model.autograd_graph import nodes_behind
-from weft.engine.model.label_means import is_label_mean, label_mean_of
+from weft.engine.model.label_means import is_label_mean, kind_of, label_mean_of
 from weft.engine.step.global_batch.gather import BATCH_NORM, gathering
 from weft.engine.step.global_batch.group import zero_nan_gradients
 from weft.scripts.attached.batch_accounting import BatchAccounting, is_evaluating
@@ -18,7 +18,7 @@ from weft.scripts.attached.global_batch import gather_rows
 from weft.scripts.attached.hooks import CleanCopies, Hook
 from weft.scripts.attached.local_batches import LocalBatch, marked_in
 from weft.scripts.attached.loop_checks import CHECKED_LOSSES, LossChecks
-from weft.scripts.attached.loss_terms import SUM, Term, kind_of, scaled_terms
+from weft.scripts.attached.loss_terms import SUM, Term, scaled_terms
 from weft.scripts.attached.optimizers import GradientStatus
 from weft.scripts.attached.random_numbers import WorkerRng
 from weft.scripts.attached.strategy import Strategy

@@ -15,10 +15,10 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
-from weft.engine.model.label_means import MEAN, is_label_mean, label_mean_of, label_means_in
+from weft.engine.model.label_means import MEAN, is_label_mean, kind_of, label_mean_nodes, label_mean_of
 from weft.errors import Incompatible
 from weft.scripts.attached.local_batches import LocalBatch
-from weft.scripts.attached.loss_terms import SUM, Origin, Term, compares_examples, is_among, kind_of, origin_of
+from weft.scripts.attached.loss_terms import SUM, Origin, Term, compares_examples, is_among, origin_of
 from weft.scripts.attached.training_setup import Setup
 
 #: A divisor up to this size that equals the local batch size may just as well be a number of accumulation steps.
@@ -170,7 +170,7 @@ class TermWeighting:
 
         # Look for means that the loss uses in a way that has no weight.
         if not is_weighed and reduction != "sum" and self.shares_counts:
-            means = [mean for loss in losses for mean in label_means_in(loss)]
+            means = [label_mean_of(node) for loss in losses for node in label_mean_nodes(loss)]
             is_missed = len(means) > sum(map(is_label_mean, self.ratios))
             if is_missed and any(mean.denominator() != mean.target.numel() for mean in means):
                 warn(UNCLEAR_MEAN)

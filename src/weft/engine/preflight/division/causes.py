@@ -24,6 +24,7 @@ TOLERANCE = 0.01  # of a part's share in a mean
 EXACT_FIT = 1e-3  # the part of a gradient's error that other weights may leave unexplained
 FIT_TOLERANCE = 0.05  # the same for a loss that also compares examples
 SUM_GROWTH = 2.2  # the ratio of a loss's increases over two doublings of the batch; linear growth gives 2
+NEARLY_SUMMED = 0.2  # a loss's distance from the sum of its parts' losses, relative to that from their mean
 DEFINE_COUNT = (
     "Return the count that the loss divides by from num_examples, as in: def num_examples(self, batch): return "
     "batch['mask'].sum()."
@@ -180,7 +181,7 @@ def weight_ratio(one: float, other: float, mean: float) -> float:
 
 
 def summed(trial: TriedTask) -> Failed:
-    """Describe a sum that the run would average, which it does only if it has been told how to weight the parts."""
+    """Describe a summed loss for a run that averages the parts, as one with ``num_examples`` or privacy does."""
     remedy = "Return a mean (reduction='mean'), and adjust the learning rate."
     if has_own_count(trial.task) and not trial.is_private:
         remedy = "Divide it by the count that num_examples returns, or remove num_examples to train the sum."
@@ -219,7 +220,7 @@ def class_weights(trial: TriedTask) -> Failed:
 
 def coupling(trial: TriedTask, found: Comparison, may_add_means: bool) -> Failed:
     """Describe a difference between losses. A sum of means over different counts stays equal if a batch is repeated."""
-    if abs(found.whole.loss - found.first.loss - found.second.loss) < abs(found.error) / 5:
+    if abs(found.whole.loss - found.first.loss - found.second.loss) < NEARLY_SUMMED * abs(found.error):
         return nearly_summed(trial)
     advice = f"If it compares examples on purpose, {DECLARE}"
     if may_add_means:

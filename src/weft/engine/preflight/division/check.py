@@ -78,6 +78,9 @@ class DivisionCheck:
         limit: The most examples that the run trains on at once.
         chooses_sizes: Whether Weft may choose other sizes for the parts of a batch.
         whole_size: The size of a real batch whose loss is compared too, or 0.
+
+    Attributes:
+        has_agreed: Whether ``run`` has found equal losses, even if it could not compare everything else.
     """
 
     def __init__(
@@ -99,6 +102,7 @@ class DivisionCheck:
         self.limit = MAX_EXAMPLES if pool.tokens else limit  # the pool counts the tokens
         self.size = max(2, min(self.limit, MAX_EXAMPLES))
         self.is_light = MAX_EXAMPLES * trial.step.activation_bytes / trial.microbatch <= LIGHT_BYTES
+        self.has_agreed = False
         self.why_no_gradient = ""
         if trial.step.side_effects.writes_parameter or hooked_parameter(trial.model):
             self.why_no_gradient = "the task changes a parameter or its gradient"
@@ -121,6 +125,7 @@ class DivisionCheck:
             return outcome
 
         # The comparisons agree, but they may have left something out.
+        self.has_agreed = True
         if has_batch_norm(trial.model) and trial.global_batch.batch_norm != "global":
             return Inconclusive("BatchNorm normalizes each part of a batch separately. The rest of the loss agrees")
         if self.why_no_gradient:

@@ -18,6 +18,7 @@ from weft.engine.checks.divided_loss import in_eval_mode
 from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.feed.batches import count_examples
 from weft.engine.model.activation_memory import discarding_activations
+from weft.engine.model.label_means import LabelMeanCalls
 from weft.engine.preflight.division.examples import Division, ExamplePool
 from weft.engine.preflight.division.random_layers import finding_random_layers
 from weft.engine.preflight.division.routers import RouterFinder
@@ -78,7 +79,7 @@ class Comparison(NamedTuple):
         return max((abs(each.loss) for each in self if math.isfinite(each.loss)), default=0.0)
 
 
-class Operations(TorchFunctionMode):
+class Operations(LabelMeanCalls):
     """A mode that records a few properties of the operations in a loss."""
 
     has_half_precision = False
@@ -86,12 +87,16 @@ class Operations(TorchFunctionMode):
     computes_gradients = False
     count = 0  # in the latest pass
 
+    def begin_pass(self) -> None:
+        self.count = 0
+        self.found.clear()
+        self.results.clear()
+
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs = kwargs or {}
         self.count += 1
         self.normalizes |= func in (F.batch_norm, F.group_norm)
         self.computes_gradients |= func in (torch.autograd.grad, torch.autograd.backward, Tensor.backward)
-        result = func(*args, **kwargs)
+        result = super().__torch_function__(func, types, args, kwargs)
         self.has_half_precision |= is_half(result)
         return result
 
@@ -115,6 +120,7 @@ class Passes:
         upcasts: Whether forward passes compute 16-bit operations in float32.
         offloads: Whether a GPU's activations wait for the backward pass in main memory.
         corrections: The distinct factors by which ``weighting`` has changed the weights of the passes.
+        values: The loss of each pass, and the value of the cross-entropy that has given it its weight.
     """
 
     def __init__(self, trial: TriedTask, pool: ExamplePool, weighting: LossWeighting) -> None:
@@ -122,6 +128,7 @@ class Passes:
         self.pool = pool
         self.weigher = LossWeigher(trial.task, weighting)
         self.corrections: set[float] = set()
+        self.values: list[tuple[float, float]] = []
         self.in_eval_mode: set[nn.Module] = {m for m in trial.model.modules() if isinstance(m, KNOWN_LAYERS)}
         self.sampling: set[nn.Module | None] = set()
         self.upcasts = False
@@ -174,7 +181,7 @@ class Passes:
         trial = self.trial
         weight = count_examples(trial.task, batch)
         calls = GatherCalls(rows)
-        self.operations.count = 0
+        self.operations.begin_pass()
         with (
             isolated(trial.model, seed=None, attributes=trial.step.changed_attributes),
             in_eval_mode(self.in_eval_mode),
@@ -192,6 +199,9 @@ class Passes:
                 loss, correction = self.weigher.run(forward, batch)
             self.routers |= finder.names
             self.corrections.add(float(correction.weight))
+            weighting = self.weigher.weighting
+            if weighting.kind == "labels" and weighting.index < len(self.operations.results):
+                self.values.append((loss.item(), self.operations.results[weighting.index].item()))
             weight *= float(correction.weight)
             loss = loss * correction.loss
             gradient = {}

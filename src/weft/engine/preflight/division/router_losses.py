@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from functools import partial
+from contextlib import contextmanager
 from typing import Any
 
 from torch import Tensor, nn
+
+from weft.user_code.patching import Patches
 
 #: Each model's module in transformers defines its own copy of these.
 FUNCTIONS = ("load_balancing_loss_func", "router_z_loss_func")
@@ -19,7 +20,7 @@ FUNCTIONS = ("load_balancing_loss_func", "router_z_loss_func")
 
 @contextmanager
 def without_router_losses(modules: Iterable[nn.Module]) -> Iterator[set[str]]:
-    """Make those functions return zero. Yield a set that collects the names of the ones that compute a loss."""
+    """Make the auxiliary losses of ``modules`` zero, and yield the names of the functions that have computed one."""
     called: set[str] = set()
 
     def zeroed(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -29,10 +30,8 @@ def without_router_losses(modules: Iterable[nn.Module]) -> Iterator[set[str]]:
         return loss * 0
 
     sources = {kind.__module__ for module in modules for kind in type(module).__mro__}
-    with ExitStack() as stack:
-        for source in sources:
-            names = vars(sys.modules[source]) if source.startswith("transformers.models.") else {}
-            for name in names.keys() & set(FUNCTIONS):
-                stack.callback(names.__setitem__, name, names[name])
-                names[name] = partial(zeroed, names[name])
+    with Patches() as patches:
+        for source in (sys.modules[name] for name in sources if name.startswith("transformers.models.")):
+            for name in vars(source).keys() & FUNCTIONS:
+                patches.around(source, name, zeroed)
         yield called

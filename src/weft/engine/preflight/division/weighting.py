@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import math
+from collections.abc import Callable, Iterable
+from functools import partial
 from typing import NamedTuple
 
 from weft.engine.feed.host_counts import has_own_count
 from weft.engine.preflight.division.causes import nearly_summed
 from weft.engine.preflight.outcome import Cause, Failed, Outcome, shows_comparison
 from weft.engine.preflight.tried_task import TriedTask
+from weft.engine.tolerances import base_tolerance
 from weft.errors import Incompatible
 from weft.task_support.progress import read_fields
 from weft.utils.run_origin import LossWeighting
@@ -22,12 +25,14 @@ class Checked(NamedTuple):
 
     weighting: LossWeighting
     outcome: Outcome
+    is_guess: bool = False  # nothing shows that the candidate's cross-entropy determines the weights
 
 
 def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) -> Checked:
     """Return the first candidate whose check finds no difference, or else the most likely one.
 
     A cross-entropy's denominator comes first even if the sample ignores no label, because a later batch may do so.
+    A guess comes last.
     """
     if has_own_count(trial.task) or trial.is_private:
         return check(BY_EXAMPLES)
@@ -37,13 +42,19 @@ def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) 
         return checked if is_acceptable(trial, checked.outcome) else Checked(SUMMED, Failed(text))
 
     failed: list[Checked] = []
+    guesses: list[Checked] = []
     for candidate in (*trial.step.weightings, BY_EXAMPLES):
         if failed and not failed[-1].weighting.is_uneven and candidate is BY_EXAMPLES:
             break  # it would repeat the previous check
         checked = check(candidate)
-        if is_acceptable(trial, checked.outcome):
+        if checked.is_guess:
+            guesses.append(checked)
+        elif is_acceptable(trial, checked.outcome):
             return checked
-        failed.append(checked)
+        else:
+            failed.append(checked)
+    if guesses:
+        return guesses[0]
 
     summed = next((each for each in failed if is_summed(each.outcome)), None)
     if summed is None:
@@ -55,6 +66,20 @@ def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) 
         if shows_comparison(checked.outcome) and not read_fields(trial.task):
             return summed._replace(outcome=nearly_summed(trial))
     return summed  # the user wants its mean, or it is a sum only in some steps
+
+
+def follows_mean(values: Iterable[tuple[float, float]]) -> bool:
+    """Return True if the losses in these (loss, mean) pairs differ from the means by one factor or by one offset.
+
+    The mean's denominator is then right whatever random numbers the loss uses, so no comparison needs to confirm it.
+    """
+    pairs = [(loss, mean) for loss, mean in values if mean and math.isfinite(loss)]
+    if not pairs:
+        return True
+    first_loss, first_mean = pairs[0]
+    is_near = partial(math.isclose, rel_tol=base_tolerance("preflight", "float32"))
+    is_scaled = all(is_near(loss, mean * first_loss / first_mean) for loss, mean in pairs)
+    return is_scaled or all(is_near(loss, mean + first_loss - first_mean) for loss, mean in pairs)
 
 
 def check_reduction(trial: TriedTask) -> None:

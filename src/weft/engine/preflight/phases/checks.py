@@ -22,7 +22,7 @@ from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.division.check import MIN_EXAMPLES, ZERO_LOSS, DivisionCheck
 from weft.engine.preflight.division.examples import ExamplePool
 from weft.engine.preflight.division.router_losses import without_router_losses
-from weft.engine.preflight.division.weighting import Checked, find_weighting
+from weft.engine.preflight.division.weighting import Checked, find_weighting, follows_mean
 from weft.engine.preflight.model import probe_state_loading
 from weft.engine.preflight.outcome import (
     PASSED,
@@ -214,7 +214,9 @@ class DividedBatch(Check):
         runner.division = checks[0].whole.facts(compared=checks[0].size) if is_repeatable else None
         if len({factor for check in checks for factor in check.passes.corrections}) > 1:
             weighting = replace(weighting, is_uneven=True)
-        return Checked(weighting, outcome)
+        is_undecided = not (checks[0].has_agreed or isinstance(outcome, Failed))
+        is_guess = is_undecided and weighting.kind == "labels" and not follows_mean(checks[0].passes.values)
+        return Checked(weighting, outcome, is_guess)
 
 
 class MetricSums(Check):

@@ -200,10 +200,11 @@ def try_step(
             with gathering(gathered):
                 step = TrialStep(request.task, request.pattern, setup.model.model, setup.model.params, stepper, buffers)
                 passes = step.run_passes(batch, batches.train.missing, is_split)
-                if step.is_empty(passes) and not has_searched:
-                    raise Unlabeled("")
-                if step.is_empty(passes):  # no batch is better, so do not search again
-                    batches.model = None
+                if step.is_empty(passes):
+                    batches.model = None if has_searched else setup.model.model  # one search is enough
+                    if not has_searched:
+                        has_searched = True
+                        continue
                 if examples < microbatch and step.has_unused_parameters(passes):
                     examples = microbatch
                     passes = step.run_passes(batches.of_size(examples), batches.train.missing, is_split)
