@@ -9,7 +9,7 @@ TRAINING = Feature(
         "_foreach_sub _foreach_sub_ _foreach_zero_ _amp_foreach_non_finite_check_and_unscale_",
         "torch:Tensor": "_backward_hooks _base _indices _post_accumulate_grad_hooks _use_count _values _version",
         "torch:ops.aten": "_grouped_mm _unsafe_view",
-        "torch._C": "DisableTorchFunction _current_autograd_node _has_storage",
+        "torch._C": "DisableTorchFunction _are_functorch_transforms_active _current_autograd_node _has_storage",
         "torch._C._autograd": "_get_sequence_nr",
         "torch._C:_functions.AccumulateGrad": "_sequence_nr variable",
         "torch._C:_functions.NllLossBackward0": "_saved_ignore_index _saved_reduction _saved_target _saved_weight",

@@ -177,6 +177,62 @@ def test_a_sum_is_found_despite_side_effects_and_noise(task, seed):
     assert (findings.weighting.kind, findings.about_loss) == ("sum", "")
 
 
+class NoisyTokens(Regression):
+    """Its noise keeps the check from deciding. Each example has up to six tokens."""
+
+    def model(self):
+        return nn.Linear(1, 3)
+
+    def loss(self, model, batch):
+        x = batch[0]
+        labels = (x > 1).long().masked_fill(x.cumsum(1) < x[:, :1], -100)
+        return self.reduce(model(x[..., None] + torch.randn(*x.shape, 1)), labels)
+
+    def reduce(self, logits, labels):
+        return 0.5 * F.cross_entropy(logits.mT, labels)
+
+
+class NoisyTokensWithOffset(NoisyTokens):
+    def reduce(self, logits, labels):
+        return F.cross_entropy(logits.mT, labels) + 2
+
+
+class NoisyMeanOfTexts(NoisyTokens):
+    def reduce(self, logits, labels):
+        return torch.stack(list(map(F.cross_entropy, logits, labels))).mean()
+
+
+class NoisyWithAuxiliaryTokens(NoisyTokens):
+    def reduce(self, logits, labels):
+        return logits.square().mean() + 0.01 * F.cross_entropy(logits.mT, labels)
+
+
+@pytest.mark.parametrize(
+    ("task", "kind"),
+    [
+        (NoisyTokens, "labels"),
+        (NoisyTokensWithOffset, "labels"),
+        (NoisyMeanOfTexts, "examples"),
+        (NoisyWithAuxiliaryTokens, "examples"),
+    ],
+)
+def test_a_random_loss_is_weighted_by_labels_only_if_it_follows_their_mean(task, kind):
+    findings = facts_of(task(), batch=64, steps=10).findings
+    assert "random" in findings.unchecked["divided_batch"]
+    assert findings.weighting.kind == kind
+
+
+class Vectorized(NoisyTokens):
+    def loss(self, model, batch):
+        x = batch[0]
+        return torch.vmap(F.cross_entropy)(model(x[..., None]), (x > 1).long()).mean()
+
+
+def test_a_vectorized_cross_entropy_is_a_mean_over_examples():
+    findings = facts_of(Vectorized(), batch=64, steps=10).findings
+    assert (findings.weighting.kind, findings.about_loss, findings.unchecked) == ("examples", "", {})
+
+
 class RandomBlock(nn.Linear):
     def forward(self, x):
         return F.dropout(super().forward(x), 0.5, self.training)

@@ -6,6 +6,7 @@ import shlex
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.preflight import facts_of
 from tests.support.recipes import (
     BATCH,
     STEPS,
@@ -94,6 +95,26 @@ class Compiled(Tokens):
         return torch.compile(F.cross_entropy, backend="aot_eager")(model(batch["x"]).mT, batch["labels"])
 
 
+class Gathers(Recipe):
+    """Its labels are those of the global batch."""
+
+    def loss(self, model, batch):
+        return contrastive_loss(model(batch["x"]), batch["y"])
+
+
+class TokensAndGathers(Tokens):
+    def data(self):
+        return tuple([row for row in rows if row["labels"][1] >= 0] for rows in super().data())
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) + contrastive_loss(model(batch["x"][:, 0]), batch["x"][:, 1])
+
+
+def contrastive_loss(anchors, positives):
+    scores = weft.gather(anchors) @ weft.gather(positives).T
+    return F.cross_entropy(scores, torch.arange(len(scores)))
+
+
 class RunningMean(nn.Module):
     def __init__(self, width):
         super().__init__()
@@ -165,6 +186,14 @@ def test_a_found_weight_equals_one_process_across_a_kill(task, pattern, tmp_path
 def test_other_layouts_and_losses_equal_one_process(task, name, tmp_path):
     result, _ = run(task, name, tmp_path / "run", eval_batch=2)
     assert_trains_as_one_process(result, task())
+
+
+@pytest.mark.parametrize(("task", "kind"), [(Gathers, "examples"), (TokensAndGathers, "labels")])
+def test_a_loss_that_gathers_is_not_compared_with_its_local_parts(task, kind, tmp_path):
+    assert facts_of(task(), batch=8).findings.weighting.kind == kind
+    divided, _ = run(task, "allreduce", tmp_path / "divided", workers=2, batch=8)
+    single, _ = run(task, "single", tmp_path / "single", batch=8)
+    assert distance(divided.model().state_dict(), single.model().state_dict()) < 1e-9
 
 
 @pytest.mark.parametrize("name", ["accumulate", "data_pipeline"])

@@ -51,7 +51,8 @@ class LabelMeanCalls(TorchFunctionMode):
         if func in TARGET_POSITIONS and kwargs["reduction"] == "mean":
             target = args[TARGET_POSITIONS[func]]
             ignore_index = IGNORE_INDEX if kwargs["ignore_index"] is None else kwargs["ignore_index"]
-            if not target.is_floating_point():  # probabilities have no ignored labels
+            is_vectorized = torch._C._are_functorch_transforms_active()  # under vmap, each example has its own mean
+            if not (is_vectorized or target.is_floating_point()):  # probabilities have no ignored labels
                 self.found.append(LabelMean(target, kwargs["weight"], ignore_index))
                 self.results.append(result)
         return result

@@ -41,9 +41,13 @@ def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) 
         text = f"{trial.name}.loss is not a sum over the examples, which --reduction sum declares. Remove that option."
         return checked if is_acceptable(trial, checked.outcome) else Checked(SUMMED, Failed(text))
 
+    # The labels of gathered rows belong to the whole batch, so they usually say nothing about a part.
+    by_labels = trial.step.weightings
+    candidates = (BY_EXAMPLES, *by_labels) if trial.loss_gathers else (*by_labels, BY_EXAMPLES)
+
     failed: list[Checked] = []
     guesses: list[Checked] = []
-    for candidate in (*trial.step.weightings, BY_EXAMPLES):
+    for candidate in candidates:
         if failed and not failed[-1].weighting.is_uneven and candidate is BY_EXAMPLES:
             break  # it would repeat the previous check
         checked = check(candidate)

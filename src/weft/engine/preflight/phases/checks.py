@@ -195,9 +195,10 @@ class DividedBatch(Check):
             within_free_memory(trial.config, trial.loader.place.device.type),
             without_router_losses([] if trial.is_private else trial.model.modules()) as router_losses,
         ):
-            runner.weighting, outcome = find_weighting(trial, partial(self._check, trial, runner, pools))
+            checked = find_weighting(trial, partial(self._check, trial, runner, pools))
+        runner.weighting = checked.weighting
         runner.has_router_loss = bool(router_losses)
-        return outcome
+        return checked.outcome
 
     def _check(
         self, trial: TriedTask, runner: CheckRunner, pools: list[ExamplePool], weighting: LossWeighting
@@ -210,7 +211,8 @@ class DividedBatch(Check):
         outcome = worst_outcome(check.run() for check in checks)
 
         runner.may_normalize = not agrees(outcome) or any(check.passes.operations.normalizes for check in checks)
-        is_repeatable = agrees(outcome) or outcome == ZERO_LOSS
+        # A worker compares only its own batch, without the rows of the others.
+        is_repeatable = (agrees(outcome) or outcome == ZERO_LOSS) and not trial.global_batch.gathers
         runner.division = checks[0].whole.facts(compared=checks[0].size) if is_repeatable else None
         if len({factor for check in checks for factor in check.passes.corrections}) > 1:
             weighting = replace(weighting, is_uneven=True)
