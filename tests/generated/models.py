@@ -992,6 +992,7 @@ class Model(Entry):
         error: How far rounding may move each tensor, relative to its change in training. It is 0 for float64.
         fault: A regular expression for the warning about a mistake in the task. Without it, the oracles apply.
         imports: The slow modules that it needs.
+        reduction: The run's setting of that name.
     """
 
     task: type[Plain]
@@ -1001,6 +1002,7 @@ class Model(Entry):
     error: float = 0.0
     fault: str | None = None
     imports: tuple[str, ...] = ()
+    reduction: str = "auto"
 
 
 PIPELINES = ("pipeline", "mesh_pipeline")
@@ -1028,6 +1030,7 @@ MODELS = [
     Model("float32", SinglePrecision, error=0.05),
     Model("experts", WithExperts, error=0.05),
     Model("summed_loss", SummedLoss, only=ONLY_LOSS, never=("federated",)),
+    Model("declared_sum", SummedLoss, reduction="sum", only=ONLY_LOSS, never=("federated",)),
     Model("shifted_tokens", ShiftedTokens, only=ONLY_LOSS, never=BY_EXAMPLES),
     Model("ignored_labels", IgnoredLabels, only=ONLY_LOSS, never=BY_EXAMPLES),
     Model("class_weights", ClassWeights, only=ONLY_LOSS, never=BY_EXAMPLES),

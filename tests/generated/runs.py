@@ -137,6 +137,7 @@ class Run(weft.Observer):
                 batch=min(setup.batch, 4 * setup.source.batch),  # enough for all examples of a client
                 partition=setup.partition,
                 loaders=setup.loaders,
+                reduction=setup.model.reduction,
                 device="cuda" if setup.needs_gpus else self.device,
                 run_dir=self.folder,
                 observer=self,

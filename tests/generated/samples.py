@@ -35,6 +35,7 @@ FULL = [
     "tied,auto,workers3,adam,clip,kill",
     "frozen,auto_slow_link,resize",
     "summed_loss,augmented,accumulate3,kill",
+    "declared_sum,sharded,workers3,to_pipeline",
     "shifted_tokens,pipeline,workers3,accumulate3,kill",
     "ignored_labels,sharded,accumulate3,kill",
     "class_weights,sharded,workers3,accumulate3,autocast_fp16",

@@ -77,9 +77,15 @@ class LossWeigher:
         has_float16 = any(p.trainable and p.dtype == "float16" for p in facts.model.params)
         is_narrow = has_float16 or pattern.step_options.scales_loss or compress == "fp16"
 
-        # The gradients are divided by the total weight only after the exchange, and must not overflow until then.
-        # A power of two adds no rounding error.
-        unit = 2.0 ** round(math.log2(weighting.labels_per_example)) if is_narrow else 1.0
+        if not weighting.is_uneven:
+            # Each label's gradient then has the scale that it has in a single process, and is rounded alike.
+            unit = weighting.labels_per_example
+        elif is_narrow:
+            # The gradients are divided by the total weight only after the exchange, and must not overflow until then.
+            # A power of two adds no rounding error.
+            unit = 2.0 ** round(math.log2(weighting.labels_per_example))
+        else:
+            unit = 1.0
         # Dividing by a negligible total would magnify a codec's residual.
         least = 1.0 if is_narrow or compress != NONE else NEGLIGIBLE
         return cls(task, weighting, unit, least, reads_graph=True)
