@@ -118,6 +118,22 @@ def test_the_equivalence_check_names_batchnorm_and_does_not_crash(tmp_path: Path
         train(tmp_path, Normed(), 3, batch=4, check_equivalence=True)
 
 
+class NormedAndMasked(Normed):
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        x = batch if isinstance(batch, Tensor) else batch[0]
+        return model(x)[x[:, 0] > -0.5].square().mean()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("norm", ["no statistics", "functional"])
+def test_batchnorm_without_running_statistics_is_exempt_but_hides_no_other_difference(norm: str) -> None:
+    findings = facts_of(Normed(norm), batch=12).findings
+    assert findings.about_loss.startswith("BatchNorm compares the examples of each local batch of 6")
+    assert findings.needs_fixed_validation
+    with pytest.raises(weft.ConfigError, match="def num_examples"):
+        facts_of(NormedAndMasked(norm), batch=12)
+
+
 def test_padding_example_comes_from_the_same_partition() -> None:
     sampler = Sampler(TRAIN, TRAIN, 1, 3, 0, partition.parse("random"))
     own = sampler.next().indices.tolist()

@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 
+import torch
 from torch import Tensor
 
 from weft.engine.model.parameter_writes import WriteWatcher
 from weft.errors import TaskError
 from weft.patterns.parameter_server.pattern import LOST_CHANGE
+
+ROUNDING = 4  # machine epsilons, by which adding and subtracting a tensor may change a parameter
 
 
 class ChangedParameters:
@@ -24,7 +27,9 @@ class ChangedParameters:
     def __init__(self, params: Mapping[str, Tensor], who: str, restores: bool, prepare: Callable[[str], None]) -> None:
         self.params = params
         self.who = who
-        self.watcher = WriteWatcher(prepare)
+        self.prepare = prepare
+        self.watcher = WriteWatcher(self._before_write)
+        self._originals: dict[str, Tensor] = {}
         if restores:
             self.watcher.expected.update(params)
 
@@ -39,6 +44,23 @@ class ChangedParameters:
             yield
         finally:
             writes = self.watcher.end()
+            originals = self._originals
+            self._originals = {}
         for write in writes:
-            if write.has_changed():
+            original = originals.get(write.name)
+            if write.has_changed() and not (original is not None and is_restored(write.param, original, method)):
                 raise TaskError(f"{self.who}.{method} {write.describe()} at step {step}, {LOST_CHANGE}")
+
+    def _before_write(self, name: str) -> None:
+        self.prepare(name)
+        self._originals[name] = self.params[name].detach().clone()
+
+
+def is_restored(p: Tensor, original: Tensor, method: str) -> bool:
+    """Return True if only rounding has changed ``p``, as after a LoRA layer has merged and unmerged its adapter."""
+    if p.shape != original.shape or not p.is_floating_point():
+        return False
+    eps = torch.finfo(p.dtype).eps
+    if method == "loss":  # its deliberate updates may be smaller than the rounding of 16 bits
+        eps = min(eps, torch.finfo(torch.float32).eps)
+    return bool((p.detach() - original).norm() <= ROUNDING * eps * original.norm())

@@ -69,7 +69,7 @@ def check_batch_division(
 def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
     runner.run(trial, [DividedBatch()])
     outcome = runner.outcomes.get(Check.DIVIDED_BATCH)
-    is_intended = trial.declares_comparison or runner.has_router_loss
+    is_intended = trial.declares_comparison or bool(runner.exempt)
     is_coupled = is_intended or shows_coupling(outcome)
 
     # A run that divides no batch is probed only for its validation, whose scores must not depend on the workers.
@@ -88,7 +88,7 @@ def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
     if isinstance(outcome, Failed) and consequences.depends_on_finding(trial):
         results = with_difference(trial, results, outcome)
     elif is_intended:
-        results = with_intended_comparison(trial, results)
+        results = with_intended_comparison(trial, results, runner.exempt)
 
     warnings = list(results.warnings) if runner.is_thorough else []
     if results.couples_examples and trial.config.balance == "auto" and runner.is_thorough and not trial.is_grouped:
@@ -104,8 +104,8 @@ def run_probes(trial: TriedTask, runner: CheckRunner, key: str) -> ProbeResults:
     )
 
 
-def with_intended_comparison(trial: TriedTask, results: ProbeResults) -> ProbeResults:
-    subject = f"{trial.name}.loss" if trial.declares_comparison else "The routers' auxiliary loss"
+def with_intended_comparison(trial: TriedTask, results: ProbeResults, exempt: str) -> ProbeResults:
+    subject = f"{trial.name}.loss" if trial.declares_comparison else exempt
     note = consequences.describe_declared(trial, subject)
     notes = [note, consequences.UNDIVIDED_PIPELINE] if consequences.has_idle_stages(trial) else [note]
     return replace(results, about_loss=note if consequences.depends_on_finding(trial) else "", notes=notes)

@@ -21,7 +21,7 @@ from weft.engine.preflight import step_cost
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.division.check import MIN_EXAMPLES, ZERO_LOSS, DivisionCheck
 from weft.engine.preflight.division.examples import ExamplePool
-from weft.engine.preflight.division.router_losses import without_router_losses
+from weft.engine.preflight.division.exempt_terms import without_batch_statistics, without_router_losses
 from weft.engine.preflight.division.weighting import Checked, find_weighting, follows_mean
 from weft.engine.preflight.model import probe_state_loading
 from weft.engine.preflight.outcome import (
@@ -87,8 +87,9 @@ class CheckRunner:
         whole_size: The size of the real batch that is compared with its parts, or 0.
         division: What the workers need to repeat that comparison, if they can.
         weighting: How the parts' losses add up.
-        has_router_loss: Whether that comparison has left out the auxiliary loss of a transformers model's routers.
-        may_normalize: Whether the loss may have a normalization that rejects a single example.
+        exempt: The statistic of each local batch that the comparison has left out, as the subject of a note, or "".
+        has_normalized: Whether the comparison has seen a normalization that rejects a single example.
+        may_normalize: Whether the loss may have one.
     """
 
     def __init__(
@@ -111,7 +112,8 @@ class CheckRunner:
         self.whole_size = whole_batch_size(trial, self.chooses_sizes or trial.is_grouped)
         self.division: DivisionFacts | None = None
         self.weighting = LossWeighting()
-        self.has_router_loss = False
+        self.exempt = ""
+        self.has_normalized = False
         self.may_normalize = True
         # The privacy guarantee relies on the checks, so a small batch or an earlier run does not weaken them.
         self.is_thorough = trial.is_private or not is_checked
@@ -191,13 +193,19 @@ class DividedBatch(Check):
         if len(trial.batches.data.sampled) > 1:  # in a sampler's first batch, all examples may have the maximum length
             sources.append(trial.batches.data._replace(sampled=trial.batches.data.sampled[-1:]))
         pools = [ExamplePool(trial, data) for data in sources]
+        find = partial(find_weighting, trial, partial(self._check, trial, runner, pools))
         with (
             within_free_memory(trial.config, trial.loader.place.device.type),
             without_router_losses([] if trial.is_private else trial.model.modules()) as router_losses,
         ):
-            checked = find_weighting(trial, partial(self._check, trial, runner, pools))
+            checked = find()
+            if isinstance(checked.outcome, Failed) and runner.has_normalized and not trial.is_private:
+                with without_batch_statistics() as uses:
+                    checked = find()
+                runner.exempt = "BatchNorm" if uses else ""
+        if router_losses:
+            runner.exempt = "The routers' auxiliary loss"
         runner.weighting = checked.weighting
-        runner.has_router_loss = bool(router_losses)
         return checked.outcome
 
     def _check(
@@ -210,7 +218,8 @@ class DividedBatch(Check):
         checks[-1].passes.share_random_layers(checks[0].passes)
         outcome = worst_outcome(check.run() for check in checks)
 
-        runner.may_normalize = not agrees(outcome) or any(check.passes.operations.normalizes for check in checks)
+        runner.has_normalized = any(check.passes.operations.normalizes for check in checks)
+        runner.may_normalize = runner.has_normalized or not agrees(outcome)
         # A worker compares only its own batch, without the rows of the others.
         is_repeatable = (agrees(outcome) or outcome == ZERO_LOSS) and not trial.global_batch.gathers
         runner.division = checks[0].whole.facts(compared=checks[0].size) if is_repeatable else None
