@@ -11,6 +11,7 @@ TRAINING = Feature(
         "torch:ops.aten": "_grouped_mm _unsafe_view",
         "torch._C": "DisableTorchFunction _are_functorch_transforms_active _current_autograd_node _has_storage",
         "torch._C._autograd": "_get_sequence_nr",
+        "torch._C:_dynamo.eval_frame": "_FrameAction _FrameExecStrategy set_code_exec_strategy",
         "torch._C:_functions.AccumulateGrad": "_sequence_nr variable",
         "torch._C:_functions.NllLossBackward0": "_saved_ignore_index _saved_reduction _saved_target _saved_weight",
         "torch._ops": "OpOverload",

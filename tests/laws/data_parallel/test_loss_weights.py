@@ -95,6 +95,21 @@ class Compiled(Tokens):
         return torch.compile(F.cross_entropy, backend="aot_eager")(model(batch["x"]).mT, batch["labels"])
 
 
+def forward_with_graph_breaks(model, x):
+    for block in model:
+        torch._dynamo.graph_break()
+        x = block(x).tanh().square().neg()
+    return x
+
+
+class PartlyCompiled(Tokens):
+    """Dynamo gives up on its loop, and compiles the functions that the loop calls instead."""
+
+    def loss(self, model, batch):
+        logits = torch.compile(forward_with_graph_breaks, backend="eager")(model, batch["x"])
+        return F.cross_entropy(logits.mT, batch["labels"])
+
+
 class Gathers(Recipe):
     """Its labels are those of the global batch."""
 
@@ -179,6 +194,7 @@ def test_a_found_weight_equals_one_process_across_a_kill(task, pattern, tmp_path
         (Summed, "gossip"),
         (Selected, "accumulate"),
         pytest.param(Compiled, "accumulate", marks=allow_warnings("The .grad attribute")),
+        pytest.param(PartlyCompiled, "accumulate", marks=allow_warnings("The .grad attribute")),
         (WithStatistics, "allreduce"),
         (WithStatistics, "ps"),
     ],

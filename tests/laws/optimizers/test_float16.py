@@ -83,6 +83,7 @@ class Tiny(Tokens):
     """The gradient of each example's activation is the smallest float16 value, if the local batch has four."""
 
     lr = 2.0**10
+    depends_on_batch_division = True  # the gradients of a whole batch underflow
 
     def loss(self, model, batch):
         total = sum(block.weight.float().sum() for block in model) * 1024

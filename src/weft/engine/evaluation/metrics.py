@@ -11,13 +11,13 @@ from typing import Any
 import msgspec
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
 from weft.comm.link import Link
 from weft.data.partition import Indices
 from weft.engine.evaluation import per_example
 from weft.engine.metric_goals import NO_LOSS, PER_EXAMPLE, by_set, qualified
 from weft.engine.model.batch_placement import set_modes
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.optimizers.optimizer_modes import evaluation_weights
 from weft.errors import TaskError, WeftError
 from weft.task import PerExample, Task
@@ -73,7 +73,7 @@ def hiding_meta_device(model: nn.Module) -> AbstractContextManager[Any]:
     return MetaDeviceOverride(next((p.device for p in model.parameters() if not p.is_meta), torch.device("cpu")))
 
 
-class MetaDeviceOverride(TorchFunctionMode):
+class MetaDeviceOverride(FunctionMode):
     """A mode in which meta tensors report ``device`` as their device."""
 
     def __init__(self, device: torch.device) -> None:

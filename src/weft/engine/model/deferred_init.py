@@ -33,7 +33,6 @@ from weakref import WeakValueDictionary
 import torch
 from torch import Tensor, nn
 from torch.nn.utils.weight_norm import WeightNorm
-from torch.overrides import TorchFunctionMode
 from torch.utils._python_dispatch import TorchDispatchMode, _disable_current_modes
 from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
@@ -41,6 +40,7 @@ from weft.engine.facts import LARGE_BYTES
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.inspection.object_parts import hooks_of
 from weft.engine.model.batch_placement import is_dense
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.lazy_safetensors import FileTensor, lazy_safetensors
 from weft.user_code.patching import wrapped
 from weft.utils.tracebacks import is_library, one_line
@@ -145,7 +145,7 @@ class RecordedOp(NamedTuple):
             yield
 
 
-class AppearOnCpu(TorchFunctionMode):
+class AppearOnCpu(FunctionMode):
     """A function mode in which deferred tensors report the CPU as their device.
 
     Libraries take a meta tensor for one without values. For example, peft would neither cast nor load an adapter.

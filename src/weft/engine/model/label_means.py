@@ -8,7 +8,8 @@ from typing import Any, NamedTuple
 import torch
 import torch.nn.functional as F
 from torch import Tensor
-from torch.overrides import TorchFunctionMode
+
+from weft.engine.model.function_mode import FunctionMode
 
 MEAN = 1  # torch's code for this reduction
 IGNORE_INDEX = -100
@@ -34,7 +35,7 @@ class LabelMean(NamedTuple):
         return (self.class_weights.detach().take(classes) * is_labeled).sum(dtype=torch.float64)
 
 
-class LabelMeanCalls(TorchFunctionMode):
+class LabelMeanCalls(FunctionMode):
     """A mode that collects the means over labels in ``found``, and their values in ``results``.
 
     It works without an autograd graph, but slows down every operation a little.

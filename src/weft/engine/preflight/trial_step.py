@@ -10,7 +10,6 @@ import numpy as np
 import torch
 from msgspec.structs import replace
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
 from weft.engine.attributes.attribute_state import AttributeState, Location
 from weft.engine.checks.trial_pass import isolated, trial_pass
@@ -19,6 +18,7 @@ from weft.engine.feed.batches import check_loss, count_examples
 from weft.engine.inspection.fingerprints import LARGE, checksum
 from weft.engine.inspection.rng_state import random_state
 from weft.engine.model.activation_memory import SavedBytes
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.label_means import LabelMeanCalls
 from weft.engine.model.parameters import (
     ParameterWatcher,
@@ -397,7 +397,7 @@ def describe_write(task_name: str, model: nn.Module, names: list[str]) -> str:
     return text
 
 
-class RejectAutogradGrad(TorchFunctionMode):
+class RejectAutogradGrad(FunctionMode):
     """A mode that raises Incompatible if the loss calls ``torch.autograd.grad``, as a gradient penalty does."""
 
     def __init__(self, subject: str) -> None:

@@ -8,7 +8,6 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
 from weft.comm.link import all_gather_object
@@ -19,6 +18,7 @@ from weft.engine.attributes.state_warnings import overridden_state_warning
 from weft.engine.context import Resume
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.engine.inspection.rng_state import optimizer_step_rng
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.saved_tensors import place_like
 from weft.engine.model.self_assignments import GET_DATA, SET_DATA, is_self_assignment
 from weft.engine.pattern import Pattern
@@ -155,7 +155,7 @@ class TaskHooks:
         return place_like(state, self.hooks["state_dict"](), self.ctx.device)
 
 
-class VersionedData(TorchFunctionMode):
+class VersionedData(FunctionMode):
     """A mode in which writes through ``tensor.data`` increment the tensor's version, so that they are noticed."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

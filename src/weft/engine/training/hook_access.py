@@ -11,16 +11,16 @@ from typing import Any
 
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.overrides import TorchFunctionMode
 
 from weft.engine.context import Context
 from weft.engine.feed.data_feed import report_once
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.optimizers.combined_optimizer import CombinedOptimizer
 
 GET_GRAD = Tensor.grad.__get__  # type: ignore[union-attr]
 
 
-class GradientsOnDemand(TorchFunctionMode):
+class GradientsOnDemand(FunctionMode):
     """A mode that sets a parameter's ``grad`` to ``gradient_of(name)`` when it is first read."""
 
     def __init__(self, params: Mapping[str, Tensor], gradient_of: Callable[[str], Tensor | None]) -> None:

@@ -8,8 +8,8 @@ from typing import Any, cast
 
 from torch import Tensor
 from torch.distributed.tensor import DTensor, Placement, Replicate, Shard
-from torch.overrides import TorchFunctionMode
 
+from weft.engine.model.function_mode import FunctionMode
 from weft.patterns.model_parallel.torch_functions import FLAGS, READS_METADATA, READS_VALUES
 from weft.resilience.checkpoint_folder import Cuts
 from weft.resilience.slice_index import apply_cuts
@@ -99,7 +99,7 @@ def cuts_of(tensor: Tensor) -> Cuts:
     )
 
 
-class ReadFullValues(TorchFunctionMode):
+class ReadFullValues(FunctionMode):
     """A torch function mode that makes ``item()``, ``float()`` and similar calls on a DTensor use the full tensor.
 
     By default, PyTorch reads only the local shard, so a norm, for example, would differ between workers.

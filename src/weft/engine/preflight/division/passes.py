@@ -11,13 +11,13 @@ from typing import Any, NamedTuple
 import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
 from weft.comm.complex_values import as_real
 from weft.engine.checks.divided_loss import in_eval_mode
 from weft.engine.checks.trial_pass import isolated, trial_pass
 from weft.engine.feed.batches import count_examples
 from weft.engine.model.activation_memory import discarding_activations
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.label_means import LabelMeanCalls
 from weft.engine.preflight.division.examples import Division, ExamplePool
 from weft.engine.preflight.division.random_layers import finding_random_layers
@@ -101,7 +101,7 @@ class Operations(LabelMeanCalls):
         return result
 
 
-class WithoutNoise(TorchFunctionMode):
+class WithoutNoise(FunctionMode):
     """A mode in which standard normal noise is zero, as if each example had drawn that value."""
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:

@@ -6,13 +6,14 @@ from collections import deque
 from typing import Any
 
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
+
+from weft.engine.model.function_mode import FunctionMode
 
 SELECTIONS = ("topk", "argmax", "max", "sort", "argsort")
 PRODUCTS = ("MmBackward0", "AddmmBackward0", "BmmBackward0")
 
 
-class RouterFinder(TorchFunctionMode):
+class RouterFinder(FunctionMode):
     """A mode that collects, in ``names``, the trainable matrices from whose outputs the largest are selected.
 
     A selection counts only if other parameters are used after it, which rules out a classifier's prediction. The

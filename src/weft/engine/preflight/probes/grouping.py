@@ -12,7 +12,6 @@ import numpy as np
 import torch
 from msgspec.structs import replace
 from torch import nn
-from torch.overrides import TorchFunctionMode
 from torch.utils.data import ConcatDataset, Subset, TensorDataset
 
 from weft.config import Config
@@ -26,6 +25,7 @@ from weft.engine.facts import Facts, GroupingFacts
 from weft.engine.feed.batches import BatchLoader
 from weft.engine.feed.loading.grouper import lengths_of
 from weft.engine.inspection.rng_state import preserve_cpu_rng, random_state, seed_cpu
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.precision import full_precision, without_compilation
 from weft.engine.model.running_buffers import has_batch_norm
 from weft.engine.pattern import Pattern
@@ -45,7 +45,7 @@ PADDING_SAMPLE = 12
 HEAVY_PADDING = 0.4  # of the elements of a batch
 
 
-class AutogradCalls(TorchFunctionMode):
+class AutogradCalls(FunctionMode):
     """A mode that sets ``seen`` when it sees ``torch.autograd.grad``."""
 
     seen = False

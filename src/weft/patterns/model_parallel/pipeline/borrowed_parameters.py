@@ -6,9 +6,9 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.self_assignments import SET_DATA
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import local, placed_like
@@ -27,7 +27,7 @@ def broadcast_from_holder(tensor: Tensor, name: str, position: MeshPosition) -> 
     return placed_like(part, tensor)
 
 
-class BorrowedParameters(TorchFunctionMode):
+class BorrowedParameters(FunctionMode):
     """A mode in which all workers of a pipeline run the whole model. Each parameter is broadcast when it is used."""
 
     def __init__(self, model: nn.Module, position: MeshPosition) -> None:

@@ -9,9 +9,9 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
-from torch.overrides import TorchFunctionMode
 
 from weft.engine.inspection.rng_state import host_rng_state, seed_everything
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.precision import without_compilation
 from weft.engine.side_effects import preserve_model_state
 from weft.errors import Incompatible
@@ -45,7 +45,7 @@ def is_container(module: nn.Module) -> bool:
     return type(module).forward in (nn.Module.forward, nn.Sequential.forward)
 
 
-class ListTracer(TorchFunctionMode):
+class ListTracer(FunctionMode):
     """Runs a loss, and notes which blocks ran and which owners sampled a few random numbers in their own code."""
 
     def __init__(self, model: nn.Module, lists_by_name: Mapping[str, BlockList]) -> None:

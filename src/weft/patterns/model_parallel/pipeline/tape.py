@@ -22,12 +22,12 @@ import msgspec
 import torch
 from torch import Tensor, nn
 from torch._C import DisableTorchFunction
-from torch.overrides import TorchFunctionMode
 
 from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.model.activation_memory import local_tensor
 from weft.engine.model.blocks import kind_of
 from weft.engine.model.deferred_init import tensors_of
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.parameter_writes import METHODS
 from weft.engine.model.self_assignments import GET_DATA
 from weft.patterns.model_parallel.dtensors import full_tensor
@@ -75,7 +75,7 @@ class Boundary(NamedTuple):
         return cls(calls, tensors)
 
 
-class Tape(TorchFunctionMode):
+class Tape(FunctionMode):
     """A torch function mode that replays the calls in ``received``, and records those that follow.
 
     Args:

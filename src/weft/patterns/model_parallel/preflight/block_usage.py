@@ -11,9 +11,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from torch.distributed.fsdp import _common_utils  # its functions are missing in the older torch that pipelines support
-from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.precision import without_compilation
 from weft.patterns.model_parallel.dtensors import is_safe_when_sharded
 
@@ -56,7 +56,7 @@ def trace_usage(
     return tracer.usage
 
 
-class UsageTracer(TorchFunctionMode):
+class UsageTracer(FunctionMode):
     """Follows which blocks FSDP would have gathered."""
 
     def __init__(self, model: nn.Module, blocks: Mapping[str, nn.Module], reshards: bool) -> None:

@@ -8,11 +8,11 @@ from weakref import WeakKeyDictionary
 import torch
 from torch import Tensor
 from torch.distributed.tensor import DTensor
-from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_map_only
 from torch.utils.weak import WeakIdKeyDictionary
 
 from weft.engine.model.deferred_init import tensors_of
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.self_assignments import GET_DATA, SET_DATA
 from weft.errors import Incompatible
 from weft.patterns.model_parallel.dtensors import distributed_like, full_tensor
@@ -38,7 +38,7 @@ def layout_of(tensor: Tensor) -> tuple[Any, ...]:
     return (tensor.shape, tensor.device_mesh, tensor.placements) if isinstance(tensor, DTensor) else ()
 
 
-class FullTensorSemantics(TorchFunctionMode):
+class FullTensorSemantics(FunctionMode):
     """A mode in which code for plain tensors works on DTensors.
 
     An elementwise operation on tensors that are sharded alike stays local. Any other operation gets full tensors, and

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor
-from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_flatten
 
 from weft.comm.process_group_backend import process_groups
@@ -22,6 +21,7 @@ from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.evaluation.metrics import evaluating
 from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.model.blocks import find_blocks
+from weft.engine.model.function_mode import FunctionMode
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.state.model_state import first_names
 from weft.engine.step.step_timer import synchronized_time
@@ -45,7 +45,7 @@ class BufferLost(Exception):
     """Raised when a step updates a copy of a buffer instead of the buffer, as BatchNorm does on sharded channels."""
 
 
-class ForbidDataAssignment(TorchFunctionMode):
+class ForbidDataAssignment(FunctionMode):
     """A torch function mode that rejects ``a.data = b`` for DTensors, because reading ``a`` could then crash."""
 
     def __init__(self, task_name: str) -> None:

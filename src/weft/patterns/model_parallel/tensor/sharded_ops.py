@@ -15,9 +15,9 @@ import torch
 import torch.nn.functional as F
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor, Partial, Replicate, Shard
-from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves, tree_map
 
+from weft.engine.model.function_mode import FunctionMode
 from weft.patterns.model_parallel.dtensors import full_tensor
 from weft.patterns.model_parallel.tensor.dtensor_patches import ForbidWritesToCopies
 from weft.utils.arithmetic import ceil_div
@@ -156,7 +156,7 @@ def full_output(part: Tensor, weight: DTensor, dim: int | None = None, size: int
     return exchange(part, weight.device_mesh, dim, size, True)
 
 
-class WeightMode(TorchFunctionMode):
+class WeightMode(FunctionMode):
     """A torch function mode that also sees the operations inside ``nn.MultiheadAttention``."""
 
     handle: Callable[..., Any]
