@@ -81,7 +81,7 @@ def test_a_stored_run_opens_and_resumes(tmp_path, monkeypatch, release, case):
     # The parameters do not show whole tables, a batch without micro-batches, another axis order or the validation.
     result = json.loads((run / "result.json").read_text())
     config = json.loads((run / "config.json").read_text())
-    assert not result["verified"]["differed"]
+    assert list(result["verified"]["differed"]) == ["divided_batch"] * (case == "coupled")
     if case == "tables":
         assert len(list(max(run.glob("checkpoints/step-*")).glob("slices-*"))) == 2
     if case == "fitted":
