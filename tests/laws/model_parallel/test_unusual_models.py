@@ -181,6 +181,8 @@ def test_equals_one_process(tmp_path: Path, name: str) -> None:
 class DynamicBlocks(Stacked):
     """The input determines which blocks run, or their order."""
 
+    depends_on_batch_division = True
+
     def __init__(self, how: str) -> None:
         super().__init__()
         self.how = how
