@@ -91,7 +91,13 @@ def discard_buffer_writes(model: nn.Module) -> contextlib.AbstractContextManager
 def preserve_attributes(places: Sequence[Location]) -> Iterator[list[Any]]:
     """Yield copies of the attribute values at ``places``, and restore the attributes from them on exit."""
     values = [clone_if_tensor(place.value) for place in places]
-    undos = [partial(assign, place.holder, place.key, value) for place, value in zip(places, values, strict=True)]
+
+    # A list may have changed its length since its items were located, and may do so again.
+    lists = {id(place.holder): place.holder for place in places if isinstance(place.holder, list | deque)}
+    undos: list[Undo] = [partial(restore_items, each, list(each)) for each in lists.values()]
+    for place, value in zip(places, values, strict=True):
+        if id(place.holder) not in lists or place.key < len(place.holder):
+            undos.append(partial(assign, place.holder, place.key, value))
     with undoing(undos):
         yield values
 
