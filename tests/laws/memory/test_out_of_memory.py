@@ -276,7 +276,7 @@ class Gathering(Recipe):
         (Recipe, layout("localsgd"), {"within": {"accumulate": 2}}),
         (Recipe, {"pattern_options": {"accumulate": 1}}, {"recompute": True}),
         (Normalized, {"workers": 1}, {"recompute": True}),
-        (Summed, {"workers": 1}, {"recompute": True}),
+        (Summed, {"workers": 1}, {"accumulate": 2}),
         (Counting, {"workers": 1}, {"recompute": True}),
         (Gathering, {}, {"recompute": True}),
     ],
