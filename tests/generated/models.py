@@ -1020,6 +1020,8 @@ CHOSEN_DIVISION = {"source": ("map_style",), "accumulation": ("accumulate1",), "
 SHARDED_OR_WHOLE = {"pattern": ("allreduce", "sharded", "sharded_hosts", "mesh_sharded")}
 ONLY_LOSS = {"metrics": ("only_loss",)}  # the oracle for other metrics weights by examples
 BY_EXAMPLES = ("gossip", "federated")  # where the labels of a worker's or a client's batch do not change its share
+#: docs/compatibility.md#stored-runs-open-and-continue
+NEW_WEIGHTS = {"upgrade": "last trained with an earlier version"}
 OTHER_LAYOUTS = ("resize", "to_allreduce", "to_sharded", "to_pipeline")
 
 MODELS = [
@@ -1029,11 +1031,12 @@ MODELS = [
     Model("settling", Settling, only={"pattern": ("allreduce",)}),
     Model("float32", SinglePrecision, error=0.05),
     Model("experts", WithExperts, error=0.05),
-    Model("summed_loss", SummedLoss, only=ONLY_LOSS, never=("federated",)),
-    Model("declared_sum", SummedLoss, reduction="sum", only=ONLY_LOSS, never=("federated",)),
-    Model("shifted_tokens", ShiftedTokens, only=ONLY_LOSS, never=BY_EXAMPLES),
-    Model("ignored_labels", IgnoredLabels, only=ONLY_LOSS, never=BY_EXAMPLES),
-    Model("class_weights", ClassWeights, only=ONLY_LOSS, never=BY_EXAMPLES),
+    # An earlier release has trained another function than a sum, which laws/data_parallel/test_loss_weights.py covers.
+    Model("summed_loss", SummedLoss, only=ONLY_LOSS, never=("federated", "upgrade")),
+    Model("declared_sum", SummedLoss, reduction="sum", only=ONLY_LOSS, never=("federated", "upgrade")),
+    Model("shifted_tokens", ShiftedTokens, only=ONLY_LOSS, never=BY_EXAMPLES, flagged=NEW_WEIGHTS),
+    Model("ignored_labels", IgnoredLabels, only=ONLY_LOSS, never=BY_EXAMPLES, flagged=NEW_WEIGHTS),
+    Model("class_weights", ClassWeights, only=ONLY_LOSS, never=BY_EXAMPLES, flagged=NEW_WEIGHTS),
     Model(  # docs/recipes.md#schedulers-that-count-epochs
         "per_epoch",
         DecaysPerEpoch,
