@@ -172,6 +172,7 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     restarts: int | None = None
     skip_bad_steps: int = 0  # the most steps to skip because they are non-finite in their replay too
     skipped_steps: list[int] = []  # filled in by Weft
+    accept_lost_state: bool = False  # a restored run that computes something else continues with a warning
     pinned_options: dict[str, Any] = {}  # the numeric task options that a restarted job keeps; filled in by Weft
     attack: str = "none"  # what Byzantine workers send, for testing robust aggregation
     attackers: int = 0  # the number of Byzantine workers or clients, counted from the last
@@ -296,6 +297,7 @@ _NOT_SETTINGS = {
     "gradient_order",
     "fixes_validation_batches",
     "accepts_differences",
+    "accept_lost_state",
     "upgrades",
 }
 #: Fields that a user sets by the same name, as an option of a command or an argument of ``weft.run``.

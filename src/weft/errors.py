@@ -11,7 +11,8 @@ WeftError                     the base class; ``code`` is the exit status of the
 ├── DataError                 the data cannot be read or split as requested
 ├── RunFolderError            a folder is not a run, or the run cannot be used as requested
 ├── CheckpointError           a checkpoint cannot be written or found
-│   └── DamagedCheckpoint     a checkpoint failed verification; names the file and the tensor
+│   ├── DamagedCheckpoint     a checkpoint failed verification; names the file and the tensor
+│   └── LostState             a restored run would compute something else, or read other data
 ├── NotEquivalent             the gradients differ from those of a single process (``--check-equivalence``)
 ├── CommError                 communication between processes failed
 │   ├── PeerLost              the peer disconnected
@@ -148,6 +149,10 @@ class CheckpointError(WeftError):
 
 
 class DamagedCheckpoint(CheckpointError):
+    pass
+
+
+class LostState(CheckpointError):
     pass
 
 

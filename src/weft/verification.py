@@ -12,7 +12,7 @@ import textwrap
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Literal
 
-from weft.errors import CheckpointError, DataError, Incompatible, WeftError
+from weft.errors import CheckpointError, DataError, Incompatible, LostState, WeftError
 from weft.utils.manual_pages import first_sentences, with_page
 
 Outcome = Literal["checked", "repaired", "differed", "not_checked", "not_restored"]
@@ -81,12 +81,20 @@ FATAL: Mapping[Check, type[WeftError]] = {
 }
 
 
-#: The last sentence of an error about a result that depends on how a batch is divided.
 def how_to_accept(declaration: str) -> str:
     return f"To accept the difference instead, set {declaration} = True on the task."
 
 
+#: The last sentence of an error about a result that depends on how a batch is divided.
 ACCEPT_DIVISION = how_to_accept("depends_on_batch_division")
+
+
+def lost_state_error(text: str, resume_command: str) -> LostState:
+    """Return the error that ends a run whose restore has lost what ``text`` names."""
+    return LostState(
+        f"{text}\nThe run has saved nothing since the restore, and keeps its checkpoints. To continue with this "
+        f"difference: {resume_command} --accept-lost-state"
+    )
 
 
 def check_warning(text: str) -> str:
@@ -99,10 +107,12 @@ class Verifier:
 
     Args:
         emit: Emits an event, like ``Context.emit``.
+        guards_restore: Whether a difference after a restore stops the run. See ``Context.guards_restore``.
     """
 
-    def __init__(self, emit: Callable[..., None]) -> None:
+    def __init__(self, emit: Callable[..., None], guards_restore: bool = False) -> None:
         self._emit = emit
+        self._guards_restore = guards_restore
         self._reported: set[tuple[Check, Outcome]] = set()
 
     def passed(self, check: Check) -> None:
@@ -124,6 +134,12 @@ class Verifier:
         """Stop the run if training would certainly be meaningless, and warn otherwise. ``text`` ends with a remedy."""
         if check in FATAL and is_certain:
             raise FATAL[check](text)
+        self._report(check, "differed", check_warning(text))
+
+    def lost(self, check: Check, text: str, is_confirmed: bool = True) -> None:
+        """Report that a restored run differs from the saved one. Raise LostState, unless that may be intended."""
+        if is_confirmed and self._guards_restore:
+            raise LostState(text)
         self._report(check, "differed", check_warning(text))
 
     def halt(self, check: Check, text: str, unless: Declaration) -> None:

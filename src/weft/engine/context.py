@@ -84,6 +84,7 @@ class Context:
     emit: Callable[..., None] = lambda kind, **values: None  # emits an event
     elastic: ElasticContext = ElasticContext()
     resume: Resume | None = None
+    guards_restore: bool = False  # the run stops if it turns out to differ from the one that was saved
     initial_weights: Mapping[str, Any] | None = None  # the state dict of --init-from, whose tensors are still on disk
     scoreboard: Scoreboard = field(default_factory=Scoreboard)
     data: tuple[Any, Any] | None = None  # the task's datasets, if they are already loaded
@@ -94,7 +95,7 @@ class Context:
 
     @cached_property
     def verifier(self) -> Verifier:
-        return Verifier(self.emit)
+        return Verifier(self.emit, self.guards_restore)
 
     def report_quorum(self, present: int, needed: int = 0) -> None:
         """Report the number of workers in an elastic run, and warn if training has to wait for more."""

@@ -258,6 +258,7 @@ class TaskFacts(msgspec.Struct, frozen=True, kw_only=True):
     config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations
     compares_examples: bool = False  # it declares that its loss does, and does not gather them
     declarations: Sequence[str] = []  # each ``Declaration`` that it sets, or all if the run accepts any difference
+    libraries: Mapping[str, str] = {}  # the result of ``library_versions`` after the preflight
 
     @property
     def saves_state(self) -> bool:
@@ -348,6 +349,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     warnings: Sequence[str] = []  # likely mistakes in the task
     about_data: Sequence[str] = []  # notes about the datasets and their batches, for the plan
     unsaved: str = ""  # a note on training state that this pattern's checkpoints omit
+    draws_unsaved: bool = False  # training draws from a generator that checkpoints may not hold
     unchecked: Mapping[str, str] = {}  # the checks that could not decide, with the reason
     is_divisible: bool = False  # the check of a divided batch has passed, as far as it could be made
     division: DivisionFacts | None = None  # None if the workers cannot repeat that check
@@ -427,6 +429,11 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True, dict=True):
 
     def with_warnings(self, *warnings: str) -> Facts:
         return self.with_findings(warnings=[*self.findings.warnings, *warnings])
+
+    @property
+    def has_repeatable_loss(self) -> bool:
+        """Whether another loss after a restore must come from lost state, and not from noise or a live source."""
+        return not self.findings.draws_unsaved and "live_data" not in self.task.declarations
 
     def with_unchecked(self, reasons: Mapping[str, str]) -> Facts:
         return self.with_findings(unchecked={**self.findings.unchecked, **reasons})

@@ -42,6 +42,7 @@ from weft.resilience.scoreboard import SCORES, Best, Scores
 from weft.runtime.reporter import Reporter
 from weft.storage.run_folder import CHECKPOINTS
 from weft.storage.stores import FileStore
+from weft.utils.library_versions import LIBRARIES
 from weft.utils.manual_pages import with_page
 from weft.verification import Verifier
 
@@ -58,6 +59,7 @@ class Saver:
         assert job.facts is not None
         self.job = job
         self.stand_in = registry.stand_in_for(pattern)
+        self.libraries = dict(job.facts.task.libraries)
         self.reporter = reporter
         self.member = member
         self.verifier = Verifier(reporter.send)
@@ -168,6 +170,7 @@ class Saver:
             "seed": config.seed,
             "task_version": self.job.task_version,
             "events": events.VERSION,
+            LIBRARIES: self.libraries,
         }
         if self.reporter.leads and (warning := export_warning(meta)) not in self._export_warnings:
             self._export_warnings.add(warning)

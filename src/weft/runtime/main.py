@@ -61,6 +61,7 @@ from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
 from weft.task_support.members import guarding_after_update
 from weft.utils.dtype_names import dtype_name
+from weft.utils.library_versions import LIBRARIES, is_upgraded, library_versions
 from weft.utils.run_record import plain_value
 from weft.utils.start_timeline import mark_start, sending_start
 from weft.utils.status import status_to
@@ -152,7 +153,7 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
     config = adopt_sampling(config, facts.data, 0 if adds_sampler else job.config.batch)
     facts = with_gpu_memory(facts, job)
     record = msgspec.structs.replace(facts.task.record, task_options=options, task_defaults=plain_value(task.defaults))
-    facts = facts.with_task(record=record, unpinned_options=unpinned)
+    facts = facts.with_task(record=record, unpinned_options=unpinned, libraries=library_versions())
     if why:
         facts = facts.with_findings(about_data=[why, *facts.findings.about_data])
     return config, facts
@@ -365,6 +366,13 @@ class RoleProcess:
         """Take no snapshot of steps whose micro-batches may still be rejected."""
         return self.reporter.step + 1 >= self.job.failed_step and self.saver.is_snapshot_due()
 
+    def _guards_restore(self) -> bool:
+        """Return True if the restored run must equal the saved one. Another task or library may differ on purpose."""
+        resume = self.resume
+        if resume is None or resume.is_task_changed or self.job.config.accept_lost_state:
+            return False
+        return not is_upgraded(resume.meta.get(LIBRARIES, {}), self.facts.task.libraries)
+
     def make_context(self, connections: Connections) -> Context:
         """Return the argument of the role's entry point."""
         job = self.job
@@ -390,6 +398,7 @@ class RoleProcess:
             stop_requested=handle.stop_requested,
             switch_requested=lambda: handle.is_switch_requested,
             resume=self.resume,
+            guards_restore=self._guards_restore(),
             initial_weights=initial_weights(job, self.rank, self.reporter.send),
             scoreboard=scoreboard_of(job, self.pattern, self.resume),
             unread=self.unread,

@@ -28,7 +28,7 @@ from weft.driver.supervision.replays import Replays
 from weft.driver.supervision.resizing import open_resizer
 from weft.driver.supervision.results import result_of
 from weft.driver.supervision.switcher import Switcher
-from weft.errors import CheckpointError, DataError, Interrupted, MemberFailed, Paused
+from weft.errors import CheckpointError, DataError, Interrupted, LostState, MemberFailed, Paused
 from weft.job.result import RunResult
 from weft.job.spec import SNAPSHOT
 from weft.report.exporters import Observer
@@ -41,7 +41,7 @@ from weft.resilience.scoreboard import Scores
 from weft.storage.run_folder import RESULT, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
 from weft.utils.manual_pages import first_sentences, with_page
-from weft.verification import Check, Verifier
+from weft.verification import Check, Verifier, lost_state_error
 
 
 def supervise(
@@ -67,6 +67,7 @@ def supervise(
 
     Raises:
         MemberFailed: A process failed, and the run cannot be restarted.
+        LostState: A restore has not given back the run that was saved.
         Interrupted: The user stopped the run.
     """
     config = prepared.config
@@ -252,6 +253,8 @@ def restart_after(
     may_give_way = is_new_layout(run, checkpoint)
     if may_give_way and may_be_layouts_fault(run.prepared.config, failure):
         return restart_in_next_layout(run, failure)
+    if failure.kind == LostState.__name__:
+        raise lost_state_error(failure.message, run.resume_command)
     log_failure(failed, run.log)
     if fitted := restart_fitted(run, failed):
         return fitted

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from weft.engine.context import Context, StepAbandoned
-from weft.errors import CommError, WeftError
+from weft.errors import CommError, LostState, WeftError
 from weft.resilience.failure_policy import BrokenCheck
 from weft.utils.tracebacks import one_line
 from weft.verification import FATAL, Check
@@ -26,7 +26,7 @@ def containing_errors(ctx: Context, check: Check, is_joint: bool) -> Iterator[No
         is_joint: Whether the block runs collectives. The other ranks may then be waiting in one, so this rank raises
             BrokenCheck, and the launcher restarts the workers with the check in ``Findings.unchecked``.
     """
-    expected = (WeftError,) if is_joint else (CommError, StepAbandoned, FATAL.get(check, CommError))
+    expected = (WeftError,) if is_joint else (CommError, StepAbandoned, LostState, FATAL.get(check, CommError))
     try:
         yield
     except expected:

@@ -45,7 +45,7 @@ def verify_optimizer(
     if not differing:
         verifier.passed(Check.RESTORED_OPTIMIZER)
         return
-    verifier.mismatch(
+    verifier.lost(
         Check.RESTORED_OPTIMIZER,
         f"After loading the checkpoint, the optimizer does not have the saved {abbreviate_names(differing)}, so the "
         "result may differ from an undisturbed run. Make sure that its load_state_dict() loads what state_dict() "

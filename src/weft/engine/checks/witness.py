@@ -172,7 +172,7 @@ def compare(replica: WitnessSource, feed: Feed, before: Witness, uses_new_length
         is_same_batch = may_have_switched or before.sampling == now.sampling
     else:
         if isinstance(feed, IndexedFeed):
-            compare_examples(verifier, before, now, uses_new_length())
+            compare_examples(replica.ctx, before, now, uses_new_length())
         is_same_batch = before.batch.equals(now.batch)
     if before.loss is None or not all_agree(replica, batch is not None and is_same_batch):
         why = before.why_no_loss or now.why_no_loss or "The witness batch differs from the recorded one."
@@ -185,7 +185,7 @@ def compare(replica: WitnessSource, feed: Feed, before: Witness, uses_new_length
         if not all_agree(replica, not differs):
             allowance = measure_rounding(replica, now, batch)
             if differs:
-                report_difference(verifier, before, now, allowance)
+                report_difference(replica.ctx, before, now, allowance)
     return True
 
 
@@ -225,7 +225,8 @@ def measure_rounding(replica: WitnessSource, witness: Witness, batch: Any) -> fl
     return rounding_allowance(difference_of_rerun)
 
 
-def report_difference(verifier: Verifier, before: Witness, now: Witness, allowance: float) -> None:
+def report_difference(ctx: Context, before: Witness, now: Witness, allowance: float) -> None:
+    verifier = ctx.verifier
     assert before.loss is not None
     assert now.loss is not None
     finding = (
@@ -235,15 +236,17 @@ def report_difference(verifier: Verifier, before: Witness, now: Witness, allowan
     if abs(now.loss - before.loss) <= allowance:
         verifier.skipped(Check.WITNESS_LOSS, f"Rounding can explain the difference. {finding}.")
         return
-    verifier.mismatch(
+    verifier.lost(
         Check.WITNESS_LOSS,
         f"{finding}, so the result may differ from an undisturbed run. Rounding does not explain that, so the loss "
         "may read something that the checkpoint does not hold, such as a global variable, a file or a non-persistent "
         "buffer. Keep what training changes in a buffer of the model or in the task's state_dict.",
+        is_confirmed=ctx.facts.has_repeatable_loss,
     )
 
 
-def compare_examples(verifier: Verifier, before: Witness, now: Witness, uses_new_length: bool) -> None:
+def compare_examples(ctx: Context, before: Witness, now: Witness, uses_new_length: bool) -> None:
+    verifier = ctx.verifier
     if before.examples is None or now.examples is None:
         verifier.skipped(Check.NEXT_EXAMPLES, "The next examples could not be loaded for the comparison.")
         return
@@ -256,13 +259,15 @@ def compare_examples(verifier: Verifier, before: Witness, now: Witness, uses_new
         verifier.skipped(Check.NEXT_EXAMPLES, "The batches are split differently among the workers.")
     elif uses_new_length:
         verifier.skipped(Check.NEXT_EXAMPLES, NEW_LENGTH)
+    elif "live_data" in ctx.facts.task.declarations:
+        verifier.skipped(Check.NEXT_EXAMPLES, "The run accepts a difference under live_data.")
     else:
-        verifier.mismatch(
+        verifier.lost(
             Check.NEXT_EXAMPLES,
             f"The examples that follow step {now.step} are not those that were next when it was saved, "
             "so the result may differ from an undisturbed run. Either the data has changed, or training has changed "
             "the dataset in a way that the checkpoint does not hold. Give the dataset state_dict() and "
-            "load_state_dict() methods to save that.",
+            "load_state_dict() methods to save that. For a live source, set live_data = True on the task.",
         )
 
 
