@@ -297,7 +297,6 @@ _NOT_SETTINGS = {
     "gradient_order",
     "fixes_validation_batches",
     "accepts_differences",
-    "accept_lost_state",
     "upgrades",
 }
 #: Fields that a user sets by the same name, as an option of a command or an argument of ``weft.run``.
@@ -321,7 +320,7 @@ COMPARISON_SETTINGS = (
 CHAOS_SETTINGS = (
     *COMPARISON_SETTINGS,
     *("link", "collective", "save_every", "eval_every", "keep_best", "stop_early", "min_workers"),
-    *("hosts", "env", "insecure"),
+    *("hosts", "env", "insecure", "accept_lost_state"),
 )
 
 CHECKED_STEPS = 3  # the default for a bare --check-equivalence

@@ -26,7 +26,8 @@ OPTION_SECTIONS = {
         "--stop-early"
     ),
     "Checkpoints and recovery": (
-        "--recover --save-every --keep --keep-best --checkpoint-copy --restarts --deadline --skip-bad-steps"
+        "--recover --save-every --keep --keep-best --checkpoint-copy --restarts --deadline --skip-bad-steps "
+        "--accept-lost-state"
     ),
     "Output": "--track --tensorboard --metric --metrics-port --trace --json --verbose --help -h",
     "Performance": "--compress --threads --loaders --balance --link --collective --port",

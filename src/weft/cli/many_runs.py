@@ -134,9 +134,13 @@ def compare(
 
 
 @takes_settings(
-    (*COMPARISON_SETTINGS, "track"),
-    left_open=(*COMPARISON_SETTINGS, "track"),
-    unset={"workers": "1, or 2 when tuning patterns, pattern options or bytes", "track": "those of --study, or none"},
+    (*COMPARISON_SETTINGS, "track", "accept_lost_state"),
+    left_open=(*COMPARISON_SETTINGS, "track", "accept_lost_state"),
+    unset={
+        "workers": "1, or 2 when tuning patterns, pattern options or bytes",
+        "track": "those of --study, or none",
+        "accept_lost_state": "as in --study, or off",
+    },
 )
 def tune(
     t: TaskSettings,

@@ -15,7 +15,7 @@ from weft.settings.run_settings import takes_settings
 
 SERVER_SETTINGS = (
     *("batch", "seed", "dtype", "threads", "save_every", "eval_every", "keep", "keep_best", "stop_early", "restarts"),
-    *("tensorboard", "track", "metrics_port"),
+    *("tensorboard", "track", "metrics_port", "accept_lost_state"),
 )
 
 

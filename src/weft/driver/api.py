@@ -78,6 +78,7 @@ def run(
     stop_early: str = "",
     restarts: int | None = None,
     skip_bad_steps: int = 0,
+    accept_lost_state: bool = False,
     hosts: str | Sequence[str] = "",
     env: str | Sequence[str] | None = None,
     min_workers: int = 1,
@@ -142,6 +143,8 @@ def run(
             faults or a lack of memory, for as long as the run makes progress. 0 disables all restarts, including those
             of servers, and keeps the settings of a run that is out of memory.
         skip_bad_steps: Skip up to this many steps whose loss or gradient is non-finite in a replay too.
+        accept_lost_state: Continue with a warning if a restored run computes something else or reads other data. The
+            run remembers this for later restarts and resumes.
         hosts: Machines to train on through ssh, such as "a,b:4". The task must then be given by name or file.
         env: The names of additional environment variables to forward to ``hosts``.
         min_workers: The fewest workers to continue with. With ``max_workers``, the run waits for others to join.
@@ -172,6 +175,7 @@ def run(
         DataError: If the task's data is invalid.
         NotEquivalent: If the equivalence check finds a difference.
         MemberFailed: If a process fails and no restarts remain.
+        LostState: If a restart computes something else or reads other data. The checkpoints stay.
         Interrupted: If the user stops the run. It can be resumed.
 
     Example:
@@ -229,6 +233,7 @@ def resume(
     stop_early: str | None = None,
     restarts: int | None = None,
     skip_bad_steps: int | None = None,
+    accept_lost_state: bool | None = None,
     min_workers: int | None = None,
     start_timeout_s: float | None = None,
     max_workers: int | None = None,
@@ -270,6 +275,7 @@ def resume(
     Raises:
         RunFolderError: If the folder holds no run, or the run has finished and gets no more steps.
         CheckpointError: If every checkpoint is damaged, or the checkpoint is for a different model.
+        LostState: If the restored run computes something else or reads other data. The checkpoints stay.
 
     Example:
         weft.resume("runs/digits-allreduce-...", pattern=weft.Sharded(replicas=2), workers=4)

@@ -131,7 +131,8 @@ def continue_restarted_job(
     workers = config.available_workers
     machines = {name: getattr(config, name) for name in MACHINES} if folder.claims else {}
     task_ref = config.task.with_options_of(before.task)  # `weft resume` may have changed them
-    config = msgspec.structs.replace(before, task=task_ref, faults=[], **machines)
+    accepts = before.accept_lost_state or config.accept_lost_state
+    config = msgspec.structs.replace(before, task=task_ref, faults=[], accept_lost_state=accepts, **machines)
     if workers == 1 and before.workers > 1:
         config = msgspec.structs.replace(config, **MULTI_WORKER_DEFAULTS)
     config = with_available_workers(config, workers)

@@ -8,7 +8,7 @@ from weft.clusters.agents.versions import digest_of, versions
 from weft.config import Config, is_reference
 from weft.job.task_digest import file_of, main_file
 
-LEFT_OUT = ("task", "defaulted", "fitted", "format", "upgrades")
+LEFT_OUT = ("task", "defaulted", "fitted", "format", "upgrades", "accept_lost_state")
 
 
 def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, str]:

@@ -26,7 +26,8 @@ from weft.utils.shell_commands import weft_command
 if TYPE_CHECKING:
     from weft.task import Task
 
-PEER_SETTINGS = ("join_at", "key", "insecure", "threads")  # a machine may change these and still rejoin
+#: A machine may change these and still rejoin.
+PEER_SETTINGS = ("join_at", "key", "insecure", "threads", "accept_lost_state")
 
 
 def rejoin(

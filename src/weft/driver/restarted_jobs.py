@@ -207,7 +207,9 @@ def stage_of(launch: Launch, settings: Mapping[str, Any], task: Task | None, **c
     if not ({"steps", "epochs"} & settings.keys() or "rounds" in changes["pattern_options"]):
         return ""
     job = [launch.rendezvous or launch.batch_job, launch.job_id]
-    settings = {name: value for name, value in settings.items() if name not in (*MACHINES, "workers")}
+    settings = {
+        name: value for name, value in settings.items() if name not in (*MACHINES, "workers", "accept_lost_state")
+    }
     attributes = recorded_settings(vars(task)) if task is not None else {}
     return hex_digest(repr([job, settings, changes, attributes]), 16)
 

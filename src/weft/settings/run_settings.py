@@ -42,9 +42,7 @@ SETTINGS: dict[str, RunSetting] = {
         "Start from the weights of another run, or of one of its checkpoints.", metavar="RUN", resumes=False
     ),
     "init_matching": RunSetting(
-        "With --init-from, load only the weights whose names and shapes match, as for a new head.",
-        flags=("--init-matching",),
-        resumes=False,
+        "With --init-from, load only the weights whose names and shapes match, as for a new head.", resumes=False
     ),
     "seed": RunSetting("Random seed.", resumes=False),
     "dtype": RunSetting(
@@ -109,6 +107,9 @@ SETTINGS: dict[str, RunSetting] = {
         unset="restart after infrastructure faults or a lack of memory",
     ),
     "skip_bad_steps": RunSetting("Skip up to this many steps whose loss or gradient is non-finite in a replay too."),
+    "accept_lost_state": RunSetting(
+        "Continue with a warning if a restored run computes something else or reads other data. The run remembers this."
+    ),
     "hosts": RunSetting(
         "Train on these machines through ssh, as in a,b:4 for one worker on a and four on b. @FILE reads them from a "
         "file. A host with :0 runs only parameter servers.",
@@ -217,7 +218,7 @@ def option(name: str, resuming: bool, is_open: bool, unset: str) -> inspect.Para
         kind = kind | None
         default = None
     elif kind is bool:
-        flags = flags or (f"--{name}",)  # omits the --no-<name> flag
+        flags = flags or (flag_of(name),)  # omits the --no-<name> flag
     if unset and not resuming:
         text = f"{text} [default: {unset}]"
     info = typer.Option(*flags, help=text, metavar=setting.metavar, show_default=not unset and default is not None)

@@ -72,6 +72,7 @@ def chaos(
     keep_best: str = "",
     stop_early: str = "",
     min_workers: int = 1,
+    accept_lost_state: bool = False,
     run_dir: str | Path | None = None,
     on_progress: Callable[[str, float], None] = lambda run, part: None,
 ) -> ChaosResult:

@@ -80,6 +80,7 @@ def tune(
     loaders: int | str | None = None,
     deadline_s: float | None = None,
     track: str | Sequence[str] | None = None,
+    accept_lost_state: bool | None = None,
     quiet: bool = False,
     watcher: SearchWatcher | None = None,
     interrupts: Interrupts | None = None,
@@ -106,6 +107,7 @@ def tune(
         run_dir: The folder for the trials of a study that is stored in a database.
         show: Whether to only load the study, without training.
         track: The trackers that each trial logs to. The study remembers them, and "none" turns tracking off.
+        accept_lost_state: Whether a resumed trial continues although it has lost state. The study remembers this.
         quiet: Whether to hide the progress, which is otherwise shown in a terminal or a notebook.
         watcher: Receives progress callbacks, in place of that display.
         interrupts: The signal handler to use instead of a new one.
@@ -118,6 +120,7 @@ def tune(
         TaskError: If the task fails the checks before the first trial.
         DataError: If the task's data fails those checks.
         MemberFailed: If all trials fail.
+        LostState: If a resumed trial computes something else or reads other data. All trials are saved.
         Interrupted: If the search is stopped with Ctrl-C.
 
     Example:
@@ -135,6 +138,8 @@ def tune(
     changes: dict[str, Any] = _checked_counts(trials, seeds, parallel, show)
     if track is not None:
         changes["track"] = _checked_trackers(track, show)
+    if accept_lost_state is not None:
+        changes["accept_lost_state"] = accept_lost_state
     pattern, pattern_options = _name_pattern(pattern, pattern_options or {})
     metrics = [metric] if isinstance(metric, str) else list(metric)
     program = _name_program(task, task_options or {}, args, metrics)
@@ -322,8 +327,8 @@ def _find_trials(storage: Storage, definition: Definition, run_dir: str | Path |
 def _join(storage: Storage, own: Definition, request: StudyRequest, changes: Mapping[str, Any]) -> Definition:
     """Create the study or join the existing one, and return its saved definition.
 
-    ``own`` is saved only if the study has no definition yet. ``changes`` overrides the saved trials, seeds and
-    trackers. Raise ConfigError if the request or the task's code differs from the saved study.
+    ``own`` is saved only if the study has no definition yet. ``changes`` overrides fields of the saved one. Raise
+    ConfigError if the request or the task's code differs from the saved study.
     """
     code = code_of(own.request.task, own.request.arguments is not None)
     with storage.locked():

@@ -151,6 +151,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         cwd: The directory that the task's relative paths are resolved against.
         folder: The folder that holds the trials.
         track: The trackers that the trials log to, separated by commas.
+        accept_lost_state: That setting of every trial. Unlike those in ``request``, it may change during the study.
     """
 
     request: StudyRequest
@@ -162,6 +163,7 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     cwd: str = ""
     folder: str = ""
     track: str = ""
+    accept_lost_state: bool = False
     format: int = FORMAT
 
     @property

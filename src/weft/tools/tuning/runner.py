@@ -97,7 +97,9 @@ def train(config: Config, path: Path, observer: Observer, interrupts: Interrupts
         if not RunFolder.holds_run(path):
             start(config, session, observer, path, interrupts)
         elif folder.result() is None:
-            saved = msgspec.structs.replace(folder.config(), task=config.task, track=config.track)
+            saved = msgspec.structs.replace(
+                folder.config(), task=config.task, track=config.track, accept_lost_state=config.accept_lost_state
+            )
             resume_with(saved, folder, session, observer, interrupts, this_launch(), (), brings_task=True)
     events = list(read_events(folder.events))
     measured = read_trial(events, str(path))

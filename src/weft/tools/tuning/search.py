@@ -25,6 +25,7 @@ from weft.errors import (
     ConfigError,
     DeadlineExceeded,
     Interrupted,
+    LostState,
     MemberFailed,
     RunFolderError,
     WeftError,
@@ -44,6 +45,7 @@ from weft.tools.tuning.space import grid
 from weft.tools.tuning.storage import Storage
 from weft.tools.tuning.watcher import SearchWatcher
 from weft.utils.shell_commands import weft_command
+from weft.verification import lost_state_error
 
 TURN_S = 0.5
 MAX_KILLS = 3  # a trial that is killed more often than this fails, since it may be running out of memory
@@ -178,7 +180,11 @@ class Search:
 
     def _record_error(self, trial: Trial, error: WeftError) -> None:
         cause = cause_of(error)
-        if isinstance(error, RunFolderError | CheckpointError) or cause.startswith(CheckpointError.__name__):
+        if isinstance(error, LostState):  # other trials would lose it too, and be ranked by wrong results
+            finding = cause.rpartition("\n")[0]  # the last line would resume only this trial
+            command = weft_command("tune", "--study", self.storage.shown)
+            self.error = self.error or lost_state_error(f"Trial {trial.number}: {finding}", command)
+        elif isinstance(error, RunFolderError | CheckpointError) or cause.startswith(CheckpointError.__name__):
             # A storage problem is not the trial's fault, so it stops the search instead.
             self.error = self.error or RunFolderError(f"Trial {trial.number}: {cause}")
         elif isinstance(error, MemberFailed) and error.signal and trial.killed < MAX_KILLS:
@@ -295,7 +301,9 @@ class Search:
         path = trial_folder(self.storage.folder, trial.number)
         runner = self._free_runner(allocation)
         if self.definition.request.arguments is None:
-            config = msgspec.structs.replace(config, track=self._track)
+            config = msgspec.structs.replace(
+                config, track=self._track, accept_lost_state=self.definition.accept_lost_state
+            )
             future = runner.submit(partial(train, config, path, observer, interrupts), allocation.gpus)
         else:
             goals = [goal.metric for goal in self.definition.goals]
