@@ -1,4 +1,7 @@
-"""A job executes one command several times, and gets the right run for each after a restart."""
+"""A job executes one command several times, and gets the right run for each after a restart.
+
+A run that is continued with other inputs stops, unless they have changed on purpose.
+"""
 
 import json
 import os
@@ -15,7 +18,7 @@ import weft
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.launchers import launched_by
 from weft.driver import api, launch
-from weft.errors import Paused, RunFolderError
+from weft.errors import LostState, Paused, RunFolderError
 from weft.storage.run_folder import RunFolder
 from weft.testing import out_of_memory
 
@@ -23,7 +26,7 @@ pytestmark = pytest.mark.multiprocess
 
 STEPS = 12
 TASK = """
-import json, numpy, torch, weft
+import json, numpy, sys, torch, types, weft
 
 def read(name):
     with open(INPUTS) as file:
@@ -39,6 +42,7 @@ class Line(weft.Task):
         return model
 
     def data(self):
+        sys.modules["reader"] = types.SimpleNamespace(__version__=read("version"))
         x = torch.linspace(-1, 1, read("size"), dtype=torch.float64)[:, None]
         pairs = list(zip(x, read("slope") * x + read("noise") * numpy.random.default_rng().random()))
         return pairs, pairs[: read("validated")]
@@ -49,7 +53,7 @@ class Line(weft.Task):
     def optimizer(self, params):
         return torch.optim.SGD(params, lr=read("lr"))
 """
-INPUTS = {"start": 0.5, "size": 16, "validated": 8, "slope": 2, "noise": 0, "scale": 1, "lr": 0.1}
+INPUTS = {"start": 0.5, "size": 16, "validated": 8, "slope": 2, "noise": 0, "scale": 1, "lr": 0.1, "version": "1.0"}
 
 
 def plain_weight(steps=STEPS, **changes):
@@ -64,6 +68,11 @@ def plain_weight(steps=STEPS, **changes):
 
 def weight_of(result):
     return pytest.approx(result.model().weight.item(), rel=1e-9)
+
+
+def files_in(folder):
+    paths = [path for path in Path(folder).rglob("*") if path.is_file() and not path.parent.name.startswith(".")]
+    return {path: path.read_bytes() for path in paths if not path.name.startswith(".")}
 
 
 class Job(weft.Observer):
@@ -97,8 +106,21 @@ class Job(weft.Observer):
         self.warnings.clear()
         return function(*args, observer=self, quiet=True, **settings)
 
-    def run(self, inputs=None, task="line.py", **settings):
+    def set_inputs(self, inputs):
         self.inputs.write_text(json.dumps(INPUTS | (inputs or {})))
+
+    def edit(self, old, new):
+        path = Path("line.py")
+        assert old in path.read_text()
+        path.write_text(path.read_text().replace(old, new))
+
+    def resume(self, inputs=None, pause_at=None, **settings):
+        self.set_inputs(inputs)
+        interrupts = Interrupts(pause_at=pause_at and pause_at / STEPS)
+        return self.call(weft.resume, "run", interrupts=interrupts, **settings)
+
+    def run(self, inputs=None, task="line.py", **settings):
+        self.set_inputs(inputs)
         return self.call(weft.run, task, steps=STEPS, batch=16, workers=1, save_every=4, **settings)
 
     def interrupt(self, *args, step=4, **settings):
@@ -177,12 +199,125 @@ def test_an_unfinished_run_continues_after_an_edit_and_names_it(job):
     assert (result.resumed_at, weight_of(result)) == (4, plain_weight())
 
 
-def test_a_run_that_another_fold_has_finished_is_not_returned(job):
-    job.interrupt({"slope": 1})
+def test_a_run_that_was_finished_with_other_inputs_is_not_returned(job):
+    job.interrupt()
     job.requeue()
-    assert job.run({"slope": 2}).resumed_at == 4
+    assert job.run({"lr": 0.2}).resumed_at == 4
     job.requeue()
-    assert weight_of(job.run({"slope": 1})) == plain_weight(slope=1)
+    assert job.run().resumed_at == 0
+
+
+@pytest.mark.parametrize(
+    ("change", "words"),
+    [({"slope": 3}, "the training set"), ({"size": 32}, "training examples 16 -> 32"), ({"validated": 4}, "8 -> 4")],
+)
+def test_a_fold_leaves_the_unfinished_run_of_another_alone(job, change, words):
+    job.use_own_id()
+    job.interrupt(accept_lost_state=True)
+    (first,) = Path("runs").iterdir()
+    before = files_in(first)
+    job.interrupt(change, step=8, accept_lost_state=True)
+    assert job.has_warned(words)
+    assert job.has_warned(f"weft resume {first}")
+    assert files_in(first) == before
+
+    if "slope" in change:  # there are now several candidates
+        assert weight_of(job.run({"slope": 5})) == plain_weight(slope=5)
+        assert sum("weft resume" in text for text in job.warnings) == 2
+        results = [job.run(), job.run(change)]
+        assert [result.resumed_at for result in results] == [4, 8]
+        assert [weight_of(result) for result in results] == [plain_weight(), plain_weight(**change)]
+        assert not job.warnings
+
+
+def finish_after_rejecting_other_data(job, run_dir):
+    """Return the result of a run in the folder run/, which a command with other data has left unchanged."""
+    job.interrupt(run_dir=run_dir)
+    before = files_in("run")
+    with pytest.raises(RunFolderError, match=r"other data \(.*the training set"):
+        job.run({"slope": 3}, run_dir=run_dir, accept_lost_state=True)
+    assert files_in("run") == before
+
+    with mock.patch("weft.driver.run_content.learn_facts", side_effect=AssertionError("a second preflight")):
+        result = job.run(run_dir=run_dir)
+    assert (result.resumed_at, weight_of(result)) == (4, plain_weight())
+    return result
+
+
+def test_a_named_run_with_other_data_is_rejected_and_unchanged(job):
+    job.use_own_id()
+    finish_after_rejecting_other_data(job, "run")
+
+
+def test_a_fold_with_other_shards_starts_its_own_run(job):
+    Path("shards.py").write_text(
+        f"{Path('line.py').read_text()}\n"
+        "class Sharded(Line):\n"
+        "    def data(self):\n        return weft.data.Shards(f'{read(\"slope\")}.npy'), None\n"
+        "    def loss(self, model, batch):\n        return model(batch).pow(2).mean()\n"
+    )
+    for fold in (1, 2):
+        np.save(str(fold), np.full((64, 1), fold / 4))
+    job.use_own_id()
+    job.interrupt({"slope": 1}, task="shards.py:Sharded")
+    assert job.run({"slope": 2}, task="shards.py:Sharded").resumed_at == 0
+    assert job.has_warned("the training shards")
+    assert job.run({"slope": 1}, task="shards.py:Sharded").resumed_at == 4
+
+
+@pytest.mark.parametrize("is_repeated", [False, True])
+@pytest.mark.parametrize("why", ["random", "live", "upgrade"])
+def test_data_that_may_differ_does_not_stop_a_run(job, why, is_repeated):
+    if why == "live":
+        job.edit("class Line(weft.Task):", "class Line(weft.Task):\n    live_data = True")
+    job.interrupt({"noise": int(why == "random")}, run_dir="run")
+    inputs = {"random": {"noise": 1}, "live": {"slope": 3}, "upgrade": {"slope": 3, "version": "2.0"}}[why]
+    if is_repeated:
+        job.requeue()
+    result = job.run(inputs, run_dir="run") if is_repeated else job.resume(inputs)
+    assert (result.resumed_at, result.steps) == (4, STEPS)
+    assert job.has_warned("different examples")
+
+
+def test_a_resume_with_other_data_stops_until_it_is_accepted(job):
+    job.run(run_dir="run")
+    before = files_in("run")
+    with pytest.raises(LostState, match=r"(?s)different examples.*--accept-lost-state"):
+        job.resume({"slope": 3}, steps=16)
+    assert files_in("run") == before
+    result = job.resume({"slope": 3}, steps=16, accept_lost_state=True)
+    assert weight_of(result) == plain_weight(4, start=plain_weight(), slope=3)
+
+    assert job.resume({"slope": 4}, steps=20).steps == 20
+    with pytest.raises(LostState, match="different examples"):
+        job.resume({"slope": 5}, steps=24, accept_lost_state=False)
+
+
+@pytest.mark.parametrize("how", ["option", "code", "instance"])
+def test_a_changed_task_may_have_other_data_from_then_on(job, how):
+    line = runpy.run_path("line.py")["Line"]
+    job.interrupt(task=line() if how == "instance" else "line.py", run_dir="run")
+    if how == "code":
+        job.edit("import json", "import os, json")
+    task = {"task": line(scale=1.0)} if how == "instance" else {}
+    options = {"task_options": {"scale": 1.0}} if how == "option" else {}
+    with pytest.raises(Paused):
+        job.resume({"slope": 3}, pause_at=8, **task, **options)
+    assert job.has_warned("different examples")
+    with pytest.raises(LostState, match="different examples"):
+        job.resume(**task)
+    assert weight_of(job.resume({"slope": 3}, **task)) == plain_weight(8, start=plain_weight(4), slope=3)
+
+
+def test_a_repeated_command_may_add_the_flag_that_accepts_lost_state(job):
+    job.use_own_id()
+    job.interrupt()
+    with pytest.raises(LostState, match="--accept-lost-state"):
+        job.run({"scale": 2})
+    job.interrupt({"scale": 2}, step=8, accept_lost_state=True)
+    result = job.run({"scale": 0.5})
+    assert weight_of(result) == plain_weight(4, start=plain_weight(4, start=plain_weight(4), scale=2), scale=0.5)
+    assert len(list(Path("runs").iterdir())) == 1
 
 
 def test_an_instance_with_an_unseeded_model_is_told_apart_by_its_layers(job):
@@ -204,10 +339,9 @@ def test_an_instance_with_an_unseeded_model_is_told_apart_by_its_layers(job):
 
 
 def test_an_edited_default_is_named_although_it_stays_pinned(job):
-    path = Path("line.py")
-    path.write_text(path.read_text().replace("float = None", "float = 1.0"))
+    job.edit("float = None", "float = 1.0")
     job.interrupt()
-    path.write_text(path.read_text().replace("float = 1.0", "float = 2.0"))
+    job.edit("float = 1.0", "float = 2.0")
     job.requeue()
     assert job.run().resumed_at == 4
     assert job.has_warned("task.scale 1.0 -> 2.0")
@@ -284,8 +418,8 @@ def test_a_run_that_fitted_itself_is_compared(job):
 def test_a_finished_run_in_a_bucket_is_compared(job, tmp_path, monkeypatch):
     job.variables.clear()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
-    url = f"file://{tmp_path}/bucket/run"
-    first = job.run(run_dir=url)
+    url = f"file://{tmp_path}/run"
+    first = finish_after_rejecting_other_data(job, url)
     with pytest.raises(RunFolderError, match="the training set"):
         job.run({"slope": 3}, run_dir=url)
     assert job.run(run_dir=url).seconds == first.seconds

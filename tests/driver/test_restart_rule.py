@@ -66,7 +66,7 @@ def test_a_run_with_the_same_content_is_used(other, is_finished):
     ("other", "reason"),
     [
         (origin(lr=0.2), "optimizer.lr 0.2 -> 0.1"),
-        (origin(example=2.0), DATA),
+        (origin(example=2.0), DATA),  # without ``Origin.data``, as from a live source
         (origin(lr=0.2, example=2.0, unknown={DATA: "it is random"}), "optimizer.lr 0.2 -> 0.1"),
     ],
 )
@@ -97,6 +97,30 @@ def test_what_cannot_be_compared_is_named(own, other, words, is_finished):
     outcome, reason = decide(own, other, is_finished)
     assert outcome == Outcome.UNCOMPARED
     assert words in reason
+
+
+def with_data(other, *samples, version="1", **fields):
+    data = RunContent(samples={DATA: list(samples)}, libraries={"reader": version})
+    return replace(other, content=data, data=data, **fields)
+
+
+ONE, TWO, RANDOM = Sample("1"), Sample("2"), Sample()
+
+
+@pytest.mark.parametrize(
+    ("other", "outcome"),
+    [
+        (with_data(origin(), ONE, RANDOM, ONE), Outcome.MATCHES),
+        (with_data(origin(), TWO, RANDOM, ONE), Outcome.OTHER_DATA),
+        (with_data(origin(), TWO, ONE, RANDOM), Outcome.CHANGED),  # random flips
+        (with_data(origin(), TWO, RANDOM, ONE, version="0"), Outcome.CHANGED),
+        (with_data(origin(), TWO, RANDOM, ONE, revisions=[["task.fold"]]), Outcome.CHANGED),
+    ],
+)
+def test_an_unfinished_run_with_other_data_is_never_continued(other, outcome):
+    own = with_data(origin(), ONE, RANDOM, ONE)
+    assert decide(own, other, False).outcome == outcome
+    assert decide(own, other, False, is_bucket=True).outcome == outcome
 
 
 def test_a_match_is_preferred():

@@ -557,6 +557,10 @@ TESTED_ELSEWHERE = {
         "driver/supervision/test_replays.py",
         "test_bad_steps_are_named_and_then_skipped_as_in_a_plain_loop",
     ),
+    "accept_lost_state": (
+        "driver/test_repeated_commands.py",
+        "test_a_repeated_command_may_add_the_flag_that_accepts_lost_state",
+    ),
     "eval_batch": ("laws/memory/test_out_of_memory.py", "test_eval_batch_limits_every_validation_batch"),
     "reduction": (
         "laws/data_parallel/test_loss_weights.py",

@@ -13,7 +13,6 @@ import os
 import pickle
 import secrets
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -26,10 +25,12 @@ from weft.clusters.launchers import launched_by
 from weft.config import Config
 from weft.driver import equivalence_check
 from weft.driver.bucket_connection import connected
+from weft.driver.changed_data import DataGuard, OtherData, as_live, recorded_data
 from weft.driver.finished_runs import protect, reopen
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.parent_run import ParentCheckpoint, find_parent, find_retained, retain
+from weft.driver.planning.choices import Choices
 from weft.driver.planning.prepare import Prepared, prepare
 from weft.driver.planning.replanning import Replanner
 from weft.driver.rejoin import rejoin
@@ -42,12 +43,12 @@ from weft.driver.restarted_jobs import (
     new_name,
 )
 from weft.driver.resume_request import MULTI_WORKER_DEFAULTS
-from weft.driver.run_changes import review_changes
+from weft.driver.run_changes import Changes, review_changes
 from weft.driver.run_content import content_of
 from weft.driver.run_finder import RunFinder
 from weft.driver.supervision.folder_copy import check_copy
 from weft.driver.supervision.supervisor import supervise
-from weft.errors import to_wire
+from weft.errors import CheckpointError, ConfigError, DataError, to_wire
 from weft.job import validation
 from weft.job.layouts import with_available_workers
 from weft.job.pattern_references import earlier_pattern
@@ -94,24 +95,34 @@ def start(
 
     def lead(interrupts: Interrupts) -> RunResult:
         now = msgspec.structs.replace(launch, agents=session.agents)
-        command = command_of(request, config)
-        name = new_name(config, session.launch)
-        job = RepeatedCommand(config, run_dir, name, now, command)
+        job = RepeatedCommand(config, run_dir, new_name(config, session.launch), now, command_of(request, config))
         finder = RunFinder(job, session, observer)
-        if urls_of(run_dir, config):
-            folder, command = find_bucket_run(config, run_dir, name, command)
-        else:
-            folder = finder.open_folder()
-        with connected(folder, config):
-            if RunFolder.holds_run(folder.path):
-                check_same_command(folder, command)
-                origin = msgspec.structs.replace(folder.origin(), begun_by=now, task_instance=job.task_instance)
-                stored = origin.first_result or folder.result()
-                if stored is not None:
-                    return finder.accept_result(folder, stored)
-                return continue_restarted_job(folder, origin, config, session, observer, interrupts)
-            environment = ProcessEnvironment(hash_seed=session.hash_seed, folder=here())
-            origin = Origin(begun_by=now, command=command, surroundings=environment, task_instance=job.task_instance)
+        result = None
+        while result is None:  # each further lookup has one candidate less
+            result = start_or_continue(finder, interrupts)
+        return result
+
+    return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
+
+
+def start_or_continue(finder: RunFinder, interrupts: Interrupts) -> RunResult | None:
+    """Train the run that ``finder`` finds, or a new one. Return None if the found run turns out to have other data."""
+    job = finder.job
+    config = job.config
+    session = finder.session
+    observer = finder.observer
+    command = dict(job.command)
+    if urls_of(job.run_dir, config):
+        folder, command = find_bucket_run(config, job.run_dir, job.name, command)
+    else:
+        folder = finder.open_folder()
+    environment = ProcessEnvironment(hash_seed=session.hash_seed, folder=here())
+
+    with connected(folder, config):
+        if not RunFolder.holds_run(folder.path):
+            origin = Origin(
+                begun_by=job.launch, command=command, surroundings=environment, task_instance=job.task_instance
+            )
             with folder.locked():
                 try:
                     with interrupts:
@@ -120,13 +131,29 @@ def start(
                     folder.remove_if_unused()
                     raise
 
-    return lead_or_follow(config, session, request, lead, RunResult, interrupts).of_task(config.task)
+        check_same_command(folder, command)
+        origin = msgspec.structs.replace(folder.origin(), begun_by=job.launch, task_instance=job.task_instance)
+        stored = origin.first_result or folder.result()
+        if stored is not None:
+            return finder.accept_result(folder, stored)
+        try:
+            return continue_restarted_job(folder, origin, config, session, observer, interrupts)
+        except (OtherData, CheckpointError, ConfigError, DataError) as error:
+            if interrupts.training:
+                raise
+            session.restore_environment(environment)
+            # Other data can end the planning before it is compared, as other shards or another vocabulary do.
+            changes = error.message if isinstance(error, OtherData) else finder.data_changes(folder)
+            if not changes:
+                raise
+            finder.reject(folder, changes)
+    return None
 
 
 def continue_restarted_job(
     folder: RunFolder, origin: Origin, config: Config, session: Session, observer: Observer, interrupts: Interrupts
 ) -> RunResult:
-    """Resume the unfinished run that this job started before it was restarted."""
+    """Resume the unfinished run that this job started before it was restarted, unless it has other data."""
     before = folder.config()
     workers = config.available_workers
     machines = {name: getattr(config, name) for name in MACHINES} if folder.claims else {}
@@ -141,7 +168,17 @@ def continue_restarted_job(
         task = pickle.loads(config.task.pickled) if config.task.pickled else None  # this process created the pickle
         if rejoined := rejoin(folder, config, task, observer, interrupts):
             return rejoined
-    return continue_run(config, folder, session, observer, interrupts, origin, origin.surroundings, is_restart=True)
+    return continue_run(
+        config,
+        folder,
+        session,
+        observer,
+        interrupts,
+        origin,
+        origin.surroundings,
+        is_restart=True,
+        needs_same_data=True,
+    )
 
 
 def resume_with(
@@ -213,10 +250,11 @@ def continue_run(
     environment: ProcessEnvironment,
     notes: Sequence[str] = (),
     is_restart: bool = False,
+    needs_same_data: bool = False,
 ) -> RunResult:
     """Resume a run from its latest checkpoint, in the working directory and with the hash seed in ``environment``.
 
-    See ``plan_and_supervise`` for ``origin``, ``notes`` and ``is_restart``.
+    See ``plan_and_supervise`` for ``origin``, ``notes``, ``is_restart`` and ``needs_same_data``.
     """
     if environment.folder not in ("", here()) and not folder.path.is_absolute():
         folder = RunFolder.open(folder.path.resolve())
@@ -227,7 +265,16 @@ def continue_run(
     config = msgspec.structs.replace(config, upgrades=[])  # the review reports them from the stored config
     with folder.locked(), interrupts:
         return plan_and_supervise(
-            config, folder, session, observer, interrupts, origin, resumes=True, notes=notes, is_restart=is_restart
+            config,
+            folder,
+            session,
+            observer,
+            interrupts,
+            origin,
+            resumes=True,
+            notes=notes,
+            is_restart=is_restart,
+            needs_same_data=needs_same_data,
         )
 
 
@@ -276,6 +323,7 @@ def plan_and_supervise(
     resumes: bool = False,
     notes: Sequence[str] = (),
     is_restart: bool = False,
+    needs_same_data: bool = False,
 ) -> RunResult:
     """Prepare and supervise a run in a locked folder.
 
@@ -284,6 +332,7 @@ def plan_and_supervise(
         resumes: Whether training starts from the latest checkpoint.
         notes: Extra notes for the plan.
         is_restart: Whether a scheduler or torchrun repeated the command. The hyperparameters then stay as they are.
+        needs_same_data: Whether a job has only found this run, so that other data raises OtherData.
     """
     # Read the user's code once, so that every process and every restart runs the same version.
     session.sources = read_run_sources(config, origin.surroundings.folder)
@@ -316,8 +365,14 @@ def plan_and_supervise(
         checks_equivalence = bool(config.check_equivalence) and not resumes
         reports_first = session.is_local or not checks_equivalence  # a host that is lost in that check changes the plan
         replanner = Replanner(config, session)
+        guard = DataGuard(session, origin, checkpoint, needs_same_data)
 
         def plan(config: Config) -> Prepared:
+            def review(choices: Choices) -> Changes:
+                facts = choices.resolved.facts
+                changes = review_changes(folder, config, known, checkpoint, restarted, facts, choices.total_steps)
+                return guard.checked(changes, choices.resolved.config, facts)
+
             prepared = prepare(
                 config,
                 session,
@@ -326,7 +381,7 @@ def plan_and_supervise(
                 checkpoint,
                 notes,
                 parent,
-                review=partial(review_changes, folder, config, known, checkpoint, restarted),
+                review=review,
                 probes=probes,
                 host_warnings=replanner.warnings,
                 reports_plan=reports_first,
@@ -353,6 +408,8 @@ def plan_and_supervise(
         is_chosen = config.auto is not None or "pattern" in prepared.config.fitted
         _store_settings(folder, prepared, origin, prepared.config.pattern if is_chosen else config.pattern)
 
+        if prepared.changes.has_random_data:
+            prepared = dataclasses.replace(prepared, facts=as_live(prepared.facts))
         return supervise(
             prepared, folder, session, observers, interrupts, checkpoint, previous, init_from, after_trackers, replanner
         )
@@ -388,6 +445,7 @@ def _store_settings(folder: RunFolder, prepared: Prepared, origin: Origin, patte
     origin = msgspec.structs.replace(
         origin,
         samples=samples,
+        data=recorded_data(prepared.facts, prepared.config),
         probes=prepared.facts.findings.probes,
         initial_values=prepared.facts.model.initial_values,
         id=origin.id or secrets.token_hex(8),

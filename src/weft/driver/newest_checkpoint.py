@@ -41,6 +41,8 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     model: dict[str, tuple[int, ...]]
     dtypes: dict[str, str] = {}  # of the tensors in ``model``
     sampler: dict[str, Any] | None = None
+    task_version: str = ""  # see ``RunRecord.task_version``
+    libraries: dict[str, str] = {}  # see ``library_versions``
     lr: float | None = None  # of the first parameter group
     trained_tensors: int = 0  # in all parameter groups
     revision: int = 0  # the number of ``Origin.revisions`` that it includes
@@ -118,14 +120,17 @@ def changed_data_warning(then: Sequence[Sample], now: Sequence[Sample], cluster:
     others, compared = differing(then, now)
     if not others:
         return ""
-    why = (
-        "Check whether its code, a file or an option changed, or whether it depends on the order of a directory "
-        "listing."
-    )
+    text = f"data() returns different examples than when the run started ({others} of {compared} compared)."
+    return with_page(f"{text} {changed_data_advice(cluster)}", "resume")
+
+
+def changed_data_advice(cluster: str) -> str:
     if cluster == "inprocess":
-        why = (
+        return (
             "If words or labels are numbered in the order of a set, they differ in each Python process unless it is "
             f"started with {HASH_SEED}=0."
         )
-    text = f"data() returns different examples than when the run started ({others} of {compared} compared). {why}"
-    return with_page(text, "resume")
+    return (
+        "Check whether its code, a file or an option changed, or whether it depends on the order of a directory "
+        "listing."
+    )

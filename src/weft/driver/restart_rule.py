@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum, auto
 from typing import NamedTuple
 
-from weft.driver.run_content import changed_values, compare
+from weft.driver.run_content import changed_values, compare, data_changes
 from weft.storage.migrations import equivalent_digests
 from weft.utils.run_origin import Origin, RunContent
 
@@ -19,6 +19,7 @@ class Outcome(IntEnum):
     UNCOMPARED = auto()  # do the same, and say what was not compared
     CHANGED = auto()  # continue it with a warning
     OUTDATED = auto()  # never return its result
+    OTHER_DATA = auto()  # never continue it
     FOREIGN = auto()  # leave it alone
 
 
@@ -33,6 +34,10 @@ def decide(own: Origin, other: Origin, is_finished: bool, is_bucket: bool = Fals
         return Decision(Outcome.FOREIGN, reason)
 
     content = own.content or RunContent(unknown={"the task": "it has not been loaded"})
+    is_comparable = not is_finished and not other.has_other_options  # the job would continue with those options
+    if is_comparable and (changes := data_changes(other.data, content)):
+        return Decision(Outcome.OTHER_DATA, "; ".join(changes.values()))
+
     comparison = compare(other.content, content, is_instance=own.is_of_instance)
     differences = comparison.differences
     if not differences and other.changed_content is not None:  # a part of the run has trained something else

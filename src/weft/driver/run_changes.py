@@ -60,6 +60,7 @@ class Changes:
         warnings: The changes that have no effect, and those that the user has not asked for.
         content: What a restarted job trains, if that differs from what its run started with.
         protected: The steps of the checkpoints that pruning must keep from now on.
+        has_random_data: Whether the training set has turned out to differ in each process.
     """
 
     record: RunRecord
@@ -68,6 +69,7 @@ class Changes:
     warnings: list[str] = field(default_factory=list)
     content: RunContent | None = None
     protected: list[int] = field(default_factory=list)
+    has_random_data: bool = False
 
     def applied_to(self, origin: Origin) -> Origin:
         revisions = list(origin.revisions)

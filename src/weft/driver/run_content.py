@@ -9,16 +9,25 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from weft.clusters.agents.versions import versions
+from weft.clusters.base import Session
 from weft.config import Config
 from weft.data.shards import Index
+from weft.driver.planning.facts import learn_facts
+from weft.driver.planning.placement import place_processes
 from weft.engine.facts import DatasetFact, Facts
+from weft.errors import ConfigError, DataError, MemberFailed, TaskError
 from weft.job.fitted_settings import fitted_values
+from weft.job.spec import Job
 from weft.patterns import registry
+from weft.report.exporters import SilentObserver
 from weft.utils.digests import hex_digest
+from weft.utils.library_versions import is_upgraded
 from weft.utils.run_origin import Origin, RunContent, Sample, differing
 from weft.utils.run_record import OPTION, SCHEDULER
 
 OPTIMIZER = "optimizer."  # precedes the name of a hyperparameter
+TRAINING_SET = "the training set"
+PRIVATE = {"the data": "it is private"}
 WEIGHTS = "the initial weights"
 OBJECTS = "the objects that the task holds"
 
@@ -34,6 +43,41 @@ class Comparison(NamedTuple):
         return f"Weft could not compare {' or '.join(self.uncompared)}." if self.uncompared else ""
 
 
+def inspect_content(session: Session, origin: Origin, config: Config, is_reseeded: bool = False) -> RunContent:
+    """Return what a task trains, from a short preflight. With ``is_reseeded``, unseeded random numbers differ in it."""
+    entry = "weft.runtime.main:learn_facts_reseeded" if is_reseeded else "weft.runtime.main:learn_facts"
+    config = replace(config, accepts_differences=True)  # an earlier run may have accepted them
+    place_processes(config, session)
+    try:
+        job = Job(config=config, is_checked=True, is_timed=False)
+        _, facts = learn_facts(session, SilentObserver(), job, entry)
+    except (ConfigError, DataError, TaskError, MemberFailed) as error:
+        if isinstance(error, MemberFailed) and not (error.failure and error.failure.is_out_of_memory):
+            raise
+        return RunContent(unknown={"the task or its data": error.message.splitlines()[-1].strip().rstrip(".")})
+    return content_of(facts, config, origin)
+
+
+def data_of(facts: Facts, config: Config) -> RunContent:
+    """Return the part of a run's content that describes its data."""
+    workload = registry.pattern_of(config).workload
+    if workload.has_private_data or workload.has_remote_data:
+        return RunContent(unknown=PRIVATE)
+
+    values = {"training examples": facts.data.train_examples, "validation examples": facts.data.test_examples}
+    samples = {}
+    unknown = {}
+    datasets = {f"the validation set {name}".rstrip(): each for name, each in facts.data.validation_sets.items()}
+    datasets[TRAINING_SET] = DatasetFact(facts.data.train_examples, facts.data.samples)
+    for name, dataset in datasets.items():
+        samples[name] = list(dataset.samples)
+        if dataset.samples and not any(sample.exact for sample in dataset.samples):
+            unknown[name] = "its examples are random"
+    for name, index in facts.data.indexes.items():
+        samples |= _describe_shards(f"the {name} shards", index)
+    return RunContent(values=values, samples=samples, unknown=unknown, libraries=dict(facts.task.libraries))
+
+
 def content_of(facts: Facts, config: Config, origin: Origin) -> RunContent:
     """Return what a task trains, given the facts of its preflight. ``origin`` describes its code and its instance."""
     record = facts.task.record
@@ -47,24 +91,11 @@ def content_of(facts: Facts, config: Config, origin: Origin) -> RunContent:
         SCHEDULER: record.scheduler or None,
     }
     shapes = [(param.name, param.shape, param.dtype, param.trainable) for param in facts.model.params]
-    samples = {"the model's parameters": _exact(shapes)}
-    content = RunContent(values=values, samples=samples, fitted=fitted_values(config))
-    workload = registry.pattern_of(config).workload
-    if workload.has_private_data or workload.has_remote_data:
-        return replace(content, unknown={"the data": "it is private"})
-
-    # Describe the data.
-    unknown = {}
-    datasets = {f"the validation set {name}".rstrip(): each for name, each in facts.data.validation_sets.items()}
-    datasets["the training set"] = DatasetFact(facts.data.train_examples, facts.data.samples)
-    values["training examples"] = facts.data.train_examples
-    values["validation examples"] = facts.data.test_examples
-    for name, dataset in datasets.items():
-        samples[name] = list(dataset.samples)
-        if dataset.samples and not any(sample.exact for sample in dataset.samples):
-            unknown[name] = "its examples are random"
-    for name, index in facts.data.indexes.items():
-        samples |= _describe_shards(f"the {name} shards", index)
+    data = data_of(facts, config)
+    samples = {"the model's parameters": _exact(shapes), **data.samples}
+    content = replace(data, values=values | data.values, samples=samples, fitted=fitted_values(config))
+    if data.unknown == PRIVATE:
+        return content
 
     # Describe what the model computes. Other code and other weights already explain another loss.
     machine = [
@@ -88,7 +119,7 @@ def content_of(facts: Facts, config: Config, origin: Origin) -> RunContent:
     ]
     if instance:
         samples[OBJECTS] = _exact(instance.fingerprint)
-    return replace(content, values=values, samples=samples, unknown=unknown)
+    return replace(content, samples=samples)
 
 
 def compare(then: RunContent | None, now: RunContent, is_instance: bool, ignored: Collection[str] = ()) -> Comparison:
@@ -106,6 +137,22 @@ def compare(then: RunContent | None, now: RunContent, is_instance: bool, ignored
         unknown |= {name: "they differ, but may be random" for name in (WEIGHTS, OBJECTS) if name in differences}
     known = [name for name in differences if name not in unknown and name.removeprefix(OPTIMIZER) not in ignored]
     return Comparison([differences[name] for name in known], [f"{name} ({why})" for name, why in unknown.items()])
+
+
+def data_changes(then: RunContent | None, now: RunContent) -> dict[str, str]:
+    """Describe how the data in ``now`` differs from ``then``, which is an ``Origin.data``, by the name of the part.
+
+    What randomness or another version of a library may explain is left out.
+    """
+    if then is None or is_upgraded(then.libraries, now.libraries):
+        return {}
+
+    # A random flip often gives the same example twice, which then looks exact. Which examples do so is random too.
+    return {
+        name: text
+        for name, text in _differences(then, now).items()
+        if name not in now.unknown and _random_places(then, name) == _random_places(now, name)
+    }
 
 
 def without_random_parts(content: RunContent, again: RunContent) -> RunContent:
@@ -126,6 +173,10 @@ def _differences(then: RunContent, now: RunContent) -> dict[str, str]:
             name = key.partition("@")[0]
             differences[name] = name
     return differences
+
+
+def _random_places(content: RunContent, name: str) -> list[int]:
+    return [place for place, sample in enumerate(content.samples.get(name, [])) if not sample.exact]
 
 
 def _describe_shards(name: str, index: Index) -> dict[str, list[Sample]]:

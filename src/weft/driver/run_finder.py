@@ -15,18 +15,15 @@ from weft.clusters.agents.stored_runs import StoredRun, describe
 from weft.clusters.base import Session
 from weft.config import Config
 from weft.driver.job_state import FoundRun, adopt_newest_state, runs_on_hosts, without_superseded
-from weft.driver.planning.facts import learn_facts
 from weft.driver.planning.fitting.situation import with_values
-from weft.driver.planning.placement import place_processes
 from weft.driver.planning.replanning import Replanner
 from weft.driver.restart_rule import TASK_OPTIONS, Decision, Outcome, decide, why_foreign
 from weft.driver.restarted_jobs import MACHINES, RepeatedCommand
-from weft.driver.run_content import content_of, without_random_parts
-from weft.errors import ConfigError, DataError, MemberFailed, RunFolderError, TaskError
+from weft.driver.run_content import inspect_content, without_random_parts
+from weft.errors import ConfigError, RunFolderError
 from weft.events import Event
 from weft.job.result import RunResult
-from weft.job.spec import Job
-from weft.report.exporters import Observer, SilentObserver
+from weft.report.exporters import Observer
 from weft.storage.bucket_run import holds_run
 from weft.storage.run_folder import ORIGIN, RunFolder
 from weft.user_code.pinned_sources import read_run_sources
@@ -46,8 +43,13 @@ class RunFinder:
         self.observer = observer
         self._replanner = Replanner(job.config, session)
         self._content: RunContent | None = None  # it takes a preflight, so it is found only if a decision needs it
+        self._rejected: set[str] = set()  # the IDs of the runs that have turned out to have other data
+        self._warnings: set[str] = set()
 
     def warn(self, text: str) -> None:
+        if text in self._warnings:  # from an earlier lookup
+            return
+        self._warnings.add(text)
         self.observer.on_event(Event(kind="warning", role="driver", values={"text": with_page(text, "job_restarts")}))
 
     def open_folder(self) -> RunFolder:
@@ -103,6 +105,22 @@ class RunFinder:
         )
         return result
 
+    def data_changes(self, folder: RunFolder) -> str:
+        """Describe how the command's data differs from that of the unfinished run in ``folder``, or return ""."""
+        (decision,) = self._decide([(folder.origin(), False)], is_bucket=bool(folder.claims))
+        return decision.reason if decision.outcome == Outcome.OTHER_DATA else ""
+
+    def reject(self, folder: RunFolder, changes: str) -> None:
+        """Leave the run in ``folder`` out of later lookups. Raise RunFolderError if the command has no other place."""
+        if self.job.run_dir or folder.claims:
+            raise RunFolderError(
+                f"{str(folder.location)!r} already contains an unfinished run of this command with other data "
+                f"({changes}). To train on this data, choose another --run-dir. To continue that run, restore its "
+                f"data and run: {weft_command('resume', folder.location)}"
+            ) from None
+        self._rejected.add(folder.origin().id)
+        self._name_other_data(folder.path, changes)
+
     def _check_named(self, run: StoredRun) -> None:
         """Raise RunFolderError unless the run in ``run_dir`` is one of this job and this command."""
         job = self.job
@@ -128,7 +146,7 @@ class RunFinder:
         own, earlier, later = self._candidates(runs)
         candidates = [*own, *earlier, *later]
 
-        # A single unfinished run is continued whatever its content, which the run's own preflight then compares.
+        # A single unfinished run needs no preflight here, because its own one compares the content.
         is_single = len({run.origin.id for run in candidates}) <= 1
         has_result = any(map(_has_result, candidates))
         if is_single and not has_result and not later:
@@ -141,9 +159,17 @@ class RunFinder:
             if decision.outcome <= worst_accepted:
                 rank = (decision.outcome, run not in own)  # the command's own runs win a tie
                 by_rank.setdefault(rank, []).append(run)
-        if not by_rank:
-            return []
-        return by_rank[min(by_rank)]
+        if by_rank:
+            return by_rank[min(by_rank)]
+
+        left: dict[str, tuple[Path, str]] = {}  # by ID, because several hosts may report one run
+        for run, decision in zip(candidates, decisions, strict=True):
+            if decision.outcome == Outcome.OTHER_DATA and run in own and not run.is_copy:
+                left.setdefault(run.origin.id, (Path(run.path), decision.reason))
+        if not self.job.run_dir:  # ``reject`` reports the run in that folder
+            for path, changes in list(left.values())[-MAX_NAMED:]:
+                self._name_other_data(path, changes)
+        return []
 
     def _candidates(self, runs: Sequence[StoredRun]) -> tuple[list[StoredRun], list[StoredRun], list[StoredRun]]:
         """Return the command's own runs, and two more kinds that count if they fit better.
@@ -151,7 +177,7 @@ class RunFinder:
         Those are the finished runs that the command repeats, and the unfinished runs that came later in its program.
         """
         job = self.job
-        runs = [run for run in runs if not run.is_detached]
+        runs = [run for run in runs if not run.is_detached and run.origin.id not in self._rejected]
         runs = [run for run in runs if not job.differences(run.origin, [TASK_OPTIONS])]
         self._name_foreign(runs)
         runs = [run for run in runs if not why_foreign(job.origin, run.origin)]
@@ -174,32 +200,28 @@ class RunFinder:
         contents = [origin.content for origin, _ in runs if origin.content is not None]
         if self._content is not None or not contents:
             return decide_all()
-        self._content = self._replanner.run(partial(self._inspect, "weft.runtime.main:learn_facts", contents[-1]))
+        self._content = self._replanner.run(partial(self._inspect, contents[-1]))
 
-        # Before rejecting a finished run, check that the difference is not caused by unseeded randomness.
-        outcomes = [decision.outcome for decision in decide_all()]
-        if Outcome.OUTDATED in outcomes and min(outcomes) > Outcome.UNCOMPARED:
-            again = self._replanner.run(partial(self._inspect, "weft.runtime.main:learn_facts_reseeded", contents[-1]))
+        # Before rejecting a run, check that the difference is not caused by unseeded randomness.
+        outcomes = {decision.outcome for decision in decide_all()}
+        if outcomes & {Outcome.OUTDATED, Outcome.OTHER_DATA} and min(outcomes) > Outcome.UNCOMPARED:
+            again = self._replanner.run(partial(self._inspect, contents[-1], is_reseeded=True))
             self._content = without_random_parts(self._content, again)
         return decide_all()
 
-    def _inspect(self, entry: str, earlier: RunContent, config: Config) -> RunContent:
+    def _inspect(self, earlier: RunContent, config: Config, is_reseeded: bool = False) -> RunContent:
         """Return the command's content from a short preflight, with the settings that let an ``earlier`` run fit."""
-        session = self.session
-        config = replace(config, accepts_differences=True)  # the earlier run may have accepted them
         if earlier.fitted:
             with contextlib.suppress(ConfigError):
                 config = with_values(config, earlier.fitted)
-        session.sources = read_run_sources(config)
-        place_processes(config, session)
-        try:
-            job = Job(config=config, is_checked=True, is_timed=False)
-            _, facts = learn_facts(session, SilentObserver(), job, entry)
-        except (ConfigError, DataError, TaskError, MemberFailed) as error:
-            if isinstance(error, MemberFailed) and not (error.failure and error.failure.is_out_of_memory):
-                raise
-            return RunContent(unknown={"the task or its data": error.message.splitlines()[-1].strip().rstrip(".")})
-        return content_of(facts, config, self.job.origin)
+        self.session.sources = read_run_sources(config)
+        return inspect_content(self.session, self.job.origin, config, is_reseeded)
+
+    def _name_other_data(self, path: Path, changes: str) -> None:
+        self.warn(
+            f"The unfinished run in {str(path)!r} has other data ({changes}), so this command does not continue it. "
+            f"To continue it, restore its data and run: {weft_command('resume', path)}"
+        )
 
     def _name_foreign(self, runs: Sequence[StoredRun]) -> None:
         """Warn about unfinished runs that share this job's identity, but belong to another job or trial."""

@@ -225,6 +225,8 @@ def find_checkpoint(handle: ProcessHandle) -> None:
             report["trained_tensors"] = sum(len(group["params"]) for group in groups)
         report |= {
             "sampler": newest.meta.get("sampler"),
+            "task_version": newest.meta.get("task_version", ""),
+            "libraries": newest.meta.get(LIBRARIES, {}),
             "world": newest.world,
             "revision": newest.meta.get("revision", 0),
             "has_attributes": newest.meta.get("has_attributes", False),

@@ -166,12 +166,14 @@ class RunContent(msgspec.Struct, frozen=True, kw_only=True):
             machine after an "@" in its name, so that it is only compared there.
         unknown: The reason why a part cannot be compared, by name.
         fitted: The settings that Weft had to change for the task to fit in memory.
+        libraries: The versions of the libraries that have loaded the data.
     """
 
     values: dict[str, Any] = {}
     samples: dict[str, list[Sample]] = {}
     unknown: dict[str, str] = {}
     fitted: dict[str, Any] = {}
+    libraries: dict[str, str] = {}
 
 
 class Origin(msgspec.Struct, frozen=True, kw_only=True):
@@ -182,6 +184,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         command: The settings of that command, by name. No resume changes them.
         content: What that command trained at first. It is None for a run of an earlier version.
         changed_content: What it trained after the latest restart that found a difference, if there was one.
+        data: The data of the latest start or resume. It is None for a live source, or a run of an earlier version.
         resumed_by: The launch of the latest `weft resume`.
         stage: A digest of the latest `weft resume` that set the run's length, or "" before the first one.
         stage_results: The result of each earlier stage, which a restarted job gets when it repeats that command.
@@ -202,6 +205,7 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
     command: dict[str, str] = {}
     content: RunContent | None = None
     changed_content: RunContent | None = None
+    data: RunContent | None = None
     resumed_by: Launch | None = None
     stage: str = ""
     stage_results: dict[str, dict[str, Any]] = {}
@@ -228,10 +232,14 @@ class Origin(msgspec.Struct, frozen=True, kw_only=True):
         return changed_since(self.revisions, 0)
 
     @property
+    def has_other_options(self) -> bool:
+        """Whether a resume has changed the task options of the first command."""
+        return any(name.startswith(OPTION) for name in self.revised)
+
+    @property
     def first_result(self) -> dict[str, Any] | None:
         """The result of the first command, if the run has since been extended with other task options."""
-        has_other_options = any(name.startswith(OPTION) for name in self.revised)
-        return self.stage_results.get("") if has_other_options else None
+        return self.stage_results.get("") if self.has_other_options else None
 
     @property
     def is_of_instance(self) -> bool:

@@ -233,3 +233,45 @@ def test_a_finished_job_gets_its_result_only_with_the_same_code(tmp_path, monkey
     edited = weft_command(*command)
     assert edited.returncode == 2
     assert "started by this job with other code" in edited.stderr + edited.stdout
+
+
+FOLD = """
+import os, torch, weft
+
+class Fold(weft.Task):
+    def model(self):
+        return torch.nn.Linear(1, 1)
+
+    def data(self):
+        return [(x, int(os.environ["FOLD"]) * x) for x in torch.linspace(-1, 1, 64)[:, None]], None
+
+    def loss(self, model, batch):
+        assert self.progress.step < int(os.environ["LAST_STEP"])
+        return torch.nn.functional.mse_loss(model(batch[0]), batch[1])
+"""
+
+
+@pytest.mark.warm
+def test_the_next_fold_of_separate_processes_starts_its_own_run(tmp_path):
+    (tmp_path / "fold.py").write_text(FOLD)
+    command = [sys.executable, *"-m weft run fold.py --steps 8 --save-every 2 --json".split()]
+
+    def train(fold, last_step=8):
+        env = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
+        env |= {"WEFT_JOB_ID": "job", "XDG_STATE_HOME": str(tmp_path), "FOLD": str(fold), "LAST_STEP": str(last_step)}
+        processes = [
+            subprocess.Popen(command, env=env | {"RANK": rank}, cwd=tmp_path, stdout=PIPE, stderr=PIPE, text=True)
+            for rank in "01"
+        ]
+        first, _ = [finished(process) for process in processes]
+        return first
+
+    assert train(1, last_step=5)[0] != 0
+    results = []
+    for fold in (2, 1):
+        status, output, errors = train(fold)
+        assert status == 0, errors
+        assert ("has other data" in " ".join(errors.split())) == (fold == 2)
+        results.append(json.loads(output.splitlines()[-1]))
+    assert results[0]["resumed_at"] == 0
+    assert results[1]["resumed_at"] >= 4

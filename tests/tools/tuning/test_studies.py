@@ -31,7 +31,7 @@ from weft.cli import app
 from weft.clusters.interrupts import Interrupts
 from weft.driver import make_config
 from weft.driver.request import open_cluster
-from weft.errors import ConfigError, RunFolderError
+from weft.errors import ConfigError, LostState, RunFolderError
 from weft.finished_run.difference import final_parameters
 from weft.report.exporters import SilentObserver
 from weft.tasks.digits import DigitsMLP
@@ -331,3 +331,43 @@ def test_a_pruned_trial_resumes_when_the_better_one_fails(tmp_path: Path) -> Non
     found = weft.tune(BreaksLate, {"lr": [1e-6, 0.1]}, goal="loss", halving=True, study=tmp_path, **SHORT)
     assert [(trial.state, trial.steps) for trial in found.trials] == [("finished", 20), ("failed", 8)]
     assert not Storage(tmp_path).unreported_trials()
+
+
+FORGETFUL = """
+import os, torch, weft
+
+class Forgetful(weft.Task):
+    def __init__(self, lr: float = 0.1):
+        self.lr = lr
+
+    def model(self):
+        return torch.nn.Linear(1, 1)
+
+    def data(self):
+        pairs = [(x, 2 * x) for x in torch.linspace(-1, 1, 16)[:, None]]
+        return pairs, pairs
+
+    def loss(self, model, batch):
+        return float(os.environ.get("FACTOR", 1)) * torch.nn.functional.mse_loss(model(batch[0]), batch[1])
+
+    def after_update(self, model):
+        if self.progress.step == 2:
+            os.environ["FACTOR"] = "2"  # no checkpoint holds it
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=self.lr)
+"""
+
+
+@pytest.mark.multiprocess
+def test_a_trial_that_loses_state_stops_the_study_until_it_accepts_that(tmp_path: Path) -> None:
+    (task := tmp_path / "task.py").write_text(FORGETFUL)
+    with pytest.raises(LostState, match=r"Trial \d: .*loss") as caught:
+        weft.tune(str(task), {"lr": [0.01, 0.02]}, halving=True, batch=16, study=tmp_path / "study", **SHORT)
+    remedy = shlex.split(str(caught.value).rpartition(": ")[2])
+    assert remedy == ["weft", "tune", "--study", str(tmp_path / "study"), "--accept-lost-state"]
+    command(*remedy[1:])
+    study = weft.tune(study=tmp_path / "study", show=True)
+    assert study.best is not None
+    assert study.best.steps == 20
+    assert not any(trial.failure for trial in study.trials)

@@ -76,7 +76,7 @@ def prepare(
     checkpoint: NewestCheckpoint | None = None,
     notes: Sequence[str] = (),
     parent: ParentCheckpoint | None = None,
-    review: Callable[[Facts, int], Changes] | None = None,
+    review: Callable[[Choices], Changes] | None = None,
     probes: ProbeResults | None = None,
     host_warnings: Sequence[str] = (),
     reports_plan: bool = True,
@@ -121,7 +121,7 @@ def prepare(
     warnings: list[str] = []
     if checkpoint:
         notes, warnings = add_resume_notes(checkpoint, folder, config, choices.resolved, notes)
-    changes = review(choices.resolved.facts, choices.total_steps) if review else None
+    changes = review(choices) if review else None
     if changes:
         notes = [*notes, *changes.notes]
         warnings += [with_page(text, "resume") for text in changes.warnings]
