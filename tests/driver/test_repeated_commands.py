@@ -238,7 +238,7 @@ def finish_after_rejecting_other_data(job, run_dir):
         job.run({"slope": 3}, run_dir=run_dir, accept_lost_state=True)
     assert files_in("run") == before
 
-    with mock.patch("weft.driver.run_content.learn_facts", side_effect=AssertionError("a second preflight")):
+    with mock.patch("weft.driver.content_preflight.learn_facts", side_effect=AssertionError("a second preflight")):
         result = job.run(run_dir=run_dir)
     assert (result.resumed_at, weight_of(result)) == (4, plain_weight())
     return result

@@ -6,9 +6,10 @@ from dataclasses import dataclass, replace
 
 from weft.clusters.base import Session
 from weft.config import Config
+from weft.driver.content_preflight import inspect_content
 from weft.driver.newest_checkpoint import NewestCheckpoint, changed_data_advice
 from weft.driver.run_changes import Changes
-from weft.driver.run_content import TRAINING_SET, data_changes, data_of, inspect_content, without_random_parts
+from weft.driver.run_content import TRAINING_SET, data_changes, data_of, without_random_parts
 from weft.engine.facts import Facts
 from weft.errors import RunFolderError
 from weft.utils.library_versions import is_upgraded

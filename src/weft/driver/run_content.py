@@ -9,17 +9,11 @@ from typing import Any, NamedTuple
 from msgspec.structs import replace
 
 from weft.clusters.agents.versions import versions
-from weft.clusters.base import Session
 from weft.config import Config
 from weft.data.shards import Index
-from weft.driver.planning.facts import learn_facts
-from weft.driver.planning.placement import place_processes
 from weft.engine.facts import DatasetFact, Facts
-from weft.errors import ConfigError, DataError, MemberFailed, TaskError
 from weft.job.fitted_settings import fitted_values
-from weft.job.spec import Job
 from weft.patterns import registry
-from weft.report.exporters import SilentObserver
 from weft.utils.digests import hex_digest
 from weft.utils.library_versions import is_upgraded
 from weft.utils.run_origin import Origin, RunContent, Sample, differing
@@ -41,21 +35,6 @@ class Comparison(NamedTuple):
     @property
     def note(self) -> str:
         return f"Weft could not compare {' or '.join(self.uncompared)}." if self.uncompared else ""
-
-
-def inspect_content(session: Session, origin: Origin, config: Config, is_reseeded: bool = False) -> RunContent:
-    """Return what a task trains, from a short preflight. With ``is_reseeded``, unseeded random numbers differ in it."""
-    entry = "weft.runtime.main:learn_facts_reseeded" if is_reseeded else "weft.runtime.main:learn_facts"
-    config = replace(config, accepts_differences=True)  # an earlier run may have accepted them
-    place_processes(config, session)
-    try:
-        job = Job(config=config, is_checked=True, is_timed=False)
-        _, facts = learn_facts(session, SilentObserver(), job, entry)
-    except (ConfigError, DataError, TaskError, MemberFailed) as error:
-        if isinstance(error, MemberFailed) and not (error.failure and error.failure.is_out_of_memory):
-            raise
-        return RunContent(unknown={"the task or its data": error.message.splitlines()[-1].strip().rstrip(".")})
-    return content_of(facts, config, origin)
 
 
 def data_of(facts: Facts, config: Config) -> RunContent:

@@ -14,12 +14,13 @@ from weft.clusters.agents.session import AgentSession
 from weft.clusters.agents.stored_runs import StoredRun, describe
 from weft.clusters.base import Session
 from weft.config import Config
+from weft.driver.content_preflight import inspect_content
 from weft.driver.job_state import FoundRun, adopt_newest_state, runs_on_hosts, without_superseded
 from weft.driver.planning.fitting.situation import with_values
 from weft.driver.planning.replanning import Replanner
 from weft.driver.restart_rule import TASK_OPTIONS, Decision, Outcome, decide, why_foreign
 from weft.driver.restarted_jobs import MACHINES, RepeatedCommand
-from weft.driver.run_content import inspect_content, without_random_parts
+from weft.driver.run_content import without_random_parts
 from weft.errors import ConfigError, RunFolderError
 from weft.events import Event
 from weft.job.result import RunResult

@@ -248,13 +248,16 @@ class Fold(weft.Task):
     def loss(self, model, batch):
         assert self.progress.step < int(os.environ["LAST_STEP"])
         return torch.nn.functional.mse_loss(model(batch[0]), batch[1])
+
+    def optimizer(self, params):
+        return torch.optim.SGD(params, lr=0.1)
 """
 
 
 @pytest.mark.warm
 def test_the_next_fold_of_separate_processes_starts_its_own_run(tmp_path):
     (tmp_path / "fold.py").write_text(FOLD)
-    command = [sys.executable, *"-m weft run fold.py --steps 8 --save-every 2 --json".split()]
+    command = [sys.executable, "-m", "weft", "run", "fold.py", "--steps=8", "--save-every=2", "--json"]
 
     def train(fold, last_step=8):
         env = os.environ | {"WORLD_SIZE": "2", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
@@ -266,7 +269,7 @@ def test_the_next_fold_of_separate_processes_starts_its_own_run(tmp_path):
         first, _ = [finished(process) for process in processes]
         return first
 
-    assert train(1, last_step=5)[0] != 0
+    assert "AssertionError" in train(1, last_step=5)[2]
     results = []
     for fold in (2, 1):
         status, output, errors = train(fold)
