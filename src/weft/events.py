@@ -195,6 +195,13 @@ class TotalsPayload(TypedDict):
     losses: list[Any]  # the latest (step, loss) pairs
     findings: NotRequired[list[Any]]  # (check, outcome, step, text) for each "verified" event that still counts
     trend: NotRequired[dict[str, Any]]  # the fields of ``LossTrend``
+    logged: NotRequired[dict[str, Any]]  # the ``LoggedLosses`` that follow the latest checkpoint
+
+
+class LostStatePayload(TypedDict):
+    """The run has stopped, because repeated steps had other losses. A resume compares them again."""
+
+    logged: dict[str, Any]  # the fields of ``LoggedLosses``
 
 
 class LoadersPayload(TypedDict):

@@ -43,6 +43,7 @@ class Check(enum.StrEnum):
     WITNESS_LOSS = enum.auto()
     REPEATED_LOSSES = enum.auto()
     RESTORED_ATTRIBUTES = enum.auto()
+    RESTORED_HOOKS = enum.auto()
     OUTPUT_FILES = enum.auto()  # only for scripts
     # Ranks read the right examples.
     SHARED_BATCHES = enum.auto()

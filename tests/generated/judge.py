@@ -21,7 +21,7 @@ from tests.generated.runs import Run, Setup, Weights
 from tests.support import gpus
 
 import weft
-from weft.errors import DataError
+from weft.errors import DataError, LostState
 from weft.storage.run_folder import RunFolder
 
 TALLY = BY_NAME["tally"]
@@ -75,6 +75,10 @@ class Judge:
         try:
             with on_gpus(case.gpus) if case.gpus else nullcontext():
                 return self._judge(case, folder)
+        except LostState as error:
+            if not (case["model"].fault and re.search(case["model"].fault, error.message)):
+                raise
+            return ["flagged"]
         except REJECTIONS as error:
             if not any(re.search(text, error.message) for text in case.declared("rejected")):
                 raise

@@ -876,6 +876,60 @@ class WithSettings(Plain):
             model.layers[1].gate = 0.5
 
 
+class WithAttributes(WithSettings):
+    """Its loss sets attributes in one step, so no later call repairs a restore. It also logs its values in a list."""
+
+    after_update = weft.Task.after_update
+
+    def build(self):
+        self.losses = []
+        self.offsets = {}
+        return super().build()
+
+    def logits(self, model, tokens):
+        logits = super().logits(model, tokens)
+        return logits * self.offsets["late"].to(logits) if self.offsets else logits
+
+    def loss(self, model, batch):
+        if model.training and self.progress.step == 3:
+            self.catch_up(model)
+        loss = super().loss(model, batch)
+        self.losses.append(loss.item())
+        return loss
+
+    def catch_up(self, model):
+        super().catch_up(model)
+        if self.progress.step >= 3:
+            self.offsets["late"] = torch.tensor([1.25])
+
+
+class LateHook(Plain):
+    """After step 3, it registers a hook that no checkpoint can hold."""
+
+    def after_update(self, model):
+        if self.progress.step == 3:
+            self.catch_up(model)
+
+    def catch_up(self, model):
+        if self.progress.step >= 3:
+            model.layers[1].up.register_forward_pre_hook(halve_input)
+
+
+class RenewedHook(LateHook):
+    """From step 3 on, it registers that hook whenever it is missing."""
+
+    after_update = weft.Task.after_update
+
+    def loss(self, model, batch):
+        if halve_input not in model.layers[1].up._forward_pre_hooks.values():
+            self.catch_up(model)
+        return super().loss(model, batch)
+
+
+def halve_input(module, args):
+    return args[0] / 2
+
+
 class Unfrozen(Plain):
     """Its hook freezes a block after step 2, and unfreezes it after step 9."""
 
@@ -990,7 +1044,7 @@ class Model(Entry):
         has_parent: Whether its runs start from another run's weights, with ``init_from``.
         parent: The model of that run, if it is another one. Only the matching weights are then loaded.
         error: How far rounding may move each tensor, relative to its change in training. It is 0 for float64.
-        fault: A regular expression for the warning about a mistake in the task. Without it, the oracles apply.
+        fault: A regular expression for the warning or stop that a mistake in the task causes. Else the oracles apply.
         imports: The slow modules that it needs.
         reduction: The run's setting of that name.
     """
@@ -1154,12 +1208,8 @@ MODELS = [
     Model(  # docs/recipes.md#gradients-and-optimizer-state
         "reads_optimizer", ReadsOptimizer, only={"pattern": ("allreduce", "sharded", "tensor", "mesh")}, never=PIPELINES
     ),
-    Model(
-        "undeclared_state",
-        UndeclaredState,
-        fault="_late_steps",
-        # These restore nothing, or change the task, so that its attributes are not compared (docs/verification.md).
-        never=("none", "export", "join", "change_options"),
-        rejected={"undeclared_state": HOOK_LIMIT},
-    ),
+    Model("undeclared_state", UndeclaredState, rejected={"undeclared_state": HOOK_LIMIT}),
+    Model("attributes", WithAttributes, only=ONLY_LOSS),
+    Model("late_hook", LateHook, fault="hook halve_input|loss of a fixed batch", rejected={"late_hook": HOOK_LIMIT}),
+    Model("renewed_hook", RenewedHook, only=ONLY_LOSS),
 ]

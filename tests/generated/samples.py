@@ -10,7 +10,6 @@ CI = [
     "float32,augmented,adam,clip,autocast_bf16,recompute",
     # Three workers reduce chunks.
     "wide,int8,workers3",
-    # A split model saves no attributes besides the hook's settings.
     "hook_settings,sharded,upgrade",
 ]
 
@@ -96,6 +95,13 @@ FULL = [
     "hardest_later_in_stages,pipeline",
     "undeclared_state,sharded,kill",
     "undeclared_state,extend",
+    "attributes,pipeline,kill",
+    "attributes,ps,stop",
+    "attributes,auto,switch",
+    "late_hook,kill",
+    "late_hook,sharded,stop",
+    "late_hook,auto,switch",
+    "renewed_hook,tensor,kill",
     "tally,wds_ordered,wds.with_epoch,wds.detshuffle,wds.slice,extend",
     "wide,qsgd,workers3,adam",
     "plain,auto_slow_link,workers3,kill",

@@ -51,6 +51,7 @@ def test_a_generated_case_passes_its_oracles(case, judge):
         raise
     assert passed != ["rejected"], "A rejected case does not test its entries."
     is_avoided = case["history"].name == "out_of_memory" and case["workers"].value == 1  # by another remedy
+    is_avoided |= case["history"].name == "switch"  # which is declined
     assert (passed == ["flagged"]) == bool(case["model"].fault and not is_avoided)
 
 

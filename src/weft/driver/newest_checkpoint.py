@@ -47,7 +47,6 @@ class NewestCheckpoint(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     trained_tensors: int = 0  # in all parameter groups
     revision: int = 0  # the number of ``Origin.revisions`` that it includes
     stand_in: dict[str, Any] = {}  # see ``Origin.stand_in``
-    has_attributes: bool = False  # it holds plain attributes, which a split model does not restore
 
     def saving_pattern(self) -> Pattern:
         return registry.build_earlier(self.pattern, self.pattern_options, self.stand_in)
@@ -57,7 +56,6 @@ def summary_of(path: str, step: int, world: int, meta: Mapping[str, Any]) -> New
     """Summarize a checkpoint or snapshot of the current run, whose model needs no check."""
     saved = {key: meta.get(key) for key in ("pattern", "pattern_options", "sampler")}
     saved["stand_in"] = meta.get("stand_in", {})
-    saved["has_attributes"] = meta.get("has_attributes", False)
     return msgspec.convert({"path": path, "step": step, "world": world, "model": {}, **saved}, NewestCheckpoint)
 
 

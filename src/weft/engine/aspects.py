@@ -139,8 +139,6 @@ class Capabilities:
     #: Which values stored by ``Task.loss`` the optimizer step may read: those that depend on the number of "calls", or
     #: also those that depend on the batch ("loss").
     step_may_read: tuple[str, ...] = ()
-    #: Checkpoints include the plain attributes of the task, the model and the optimizer.
-    saves_attributes: bool = False
 
 
 class Aspect(Generic[P_co]):
@@ -383,6 +381,10 @@ class Workload(Aspect[P_co]):
         """The number of updates, if the pattern's options set it instead of ``--steps`` or ``--epochs``, or None."""
         return None
 
+    def divides_optimizer(self, workers: int) -> bool:
+        """Return True if several optimizers each hold other parameters, as those of pipeline stages do."""
+        return self.num_stages(workers) > 1
+
     @property
     def has_private_data(self) -> bool:
         """Whether nothing may be computed from the training examples, except by training on them."""
@@ -477,6 +479,10 @@ class Recovery(Aspect[P_co]):
     def local_tensors(self) -> int:
         """The most model-sized tensors that each of several writers saves besides its optimizer's state."""
         return 1
+
+    def needs_every_worker(self, facts: Facts, config: Config) -> bool:
+        """Return True if the loss of a worker must restart the run, although the others could take over its work."""
+        return False
 
     def writer_for(self, rank: int) -> int:
         """Return the rank that saves the local state of worker ``rank`` in a checkpoint."""

@@ -23,7 +23,6 @@ from weft.engine.aspects import (
     SERVED,
     UNSENT,
 )
-from weft.engine.attributes.saved_attributes import ATTRIBUTES
 from weft.engine.optimizers.optimizer_state import mean_state
 from weft.engine.training.compressed_buffers import STATE, with_momentum
 
@@ -44,7 +43,6 @@ def drop_extra_state(parts: Parts, kinds: Collection[str]) -> Parts:
         for name, part in result.items():
             if name != COMMON_PART:
                 del part["optimizer"]
-                part.pop(ATTRIBUTES, None)
     if OUTER in kinds:
         del exchange[OUTER_MOMENTUM]
     for kind in {SERVED, MODEL_VERSIONS}.intersection(kinds):

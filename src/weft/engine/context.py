@@ -191,7 +191,7 @@ class SafePoint:
         stop: Whether all processes agreed to stop.
         ended: Whether training has reached its last step or has ended early.
         parts: Returns the checkpoint parts that this process writes, by name. The call may be a collective.
-        joint: Whether ranks other than 0 also write parts.
+        joint: Whether ranks other than 0 also write parts. A call of ``parts`` may set it.
         meta: Returns the values for the manifest, such as the data position.
         scored: Called with the scores of a monitored evaluation, before the checkpoint is saved.
         witness: Returns a context that records what a resume compares. It is entered after the last save, and encloses

@@ -258,7 +258,7 @@ class TaskFacts(msgspec.Struct, frozen=True, kw_only=True):
     config_changes: dict[str, dict[str, Any]] = {}  # what the trial step set in Hugging Face configurations
     compares_examples: bool = False  # it declares that its loss does, and does not gather them
     declarations: Sequence[str] = []  # each ``Declaration`` that it sets, or all if the run accepts any difference
-    libraries: Mapping[str, str] = {}  # the result of ``library_versions`` after the preflight
+    libraries: Mapping[str, str] = {}  # ``library_versions`` after the preflight, and any ``instance_version``
 
     @property
     def saves_state(self) -> bool:
@@ -350,6 +350,7 @@ class Findings(msgspec.Struct, frozen=True, kw_only=True):
     about_data: Sequence[str] = []  # notes about the datasets and their batches, for the plan
     unsaved: str = ""  # a note on training state that this pattern's checkpoints omit
     draws_unsaved: bool = False  # training draws from a generator that checkpoints may not hold
+    has_stateful_loss: bool = False  # its value depends on its earlier calls; only probed for an elastic pattern
     unchecked: Mapping[str, str] = {}  # the checks that could not decide, with the reason
     is_divisible: bool = False  # the check of a divided batch has passed, as far as it could be made
     division: DivisionFacts | None = None  # None if the workers cannot repeat that check

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from types import FunctionType, MethodType, SimpleNamespace
 from typing import Any
@@ -18,16 +18,20 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
+from torch.utils.hooks import RemovableHandle
 
 from weft.engine.attributes.attribute_state import Location
+from weft.engine.attributes.digests import MODULE_INTERNALS
 from weft.engine.inspection.fingerprints import LARGE, fingerprint, is_freed
-from weft.engine.inspection.object_parts import assign, children_of, hooks_of, refill, remove_child, set_child
+from weft.engine.inspection.hooks import Holder, function_of, hook_tables, hooks_of, is_own
+from weft.engine.inspection.object_parts import assign, children_of, refill, remove_child, set_child
 from weft.engine.inspection.references import reference_identity, references_of
 from weft.engine.inspection.rng_state import GENERATORS, generator_state, preserve_host_rng, set_generator_state
 from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, Limits, Node, Traversal, is_opaque
 from weft.engine.model.config_changes import is_config
 from weft.engine.model.parameter_writes import undoing_writes
 from weft.engine.model.running_buffers import buffer_slots, discard_writes
+from weft.internals.integrations import LAZY_HOOKS_FLAG
 from weft.task import Task
 from weft.utils.tracebacks import is_library
 
@@ -120,23 +124,43 @@ def own_generators(task: Task, model: nn.Module) -> list[tuple[Any, ...]]:
     return [undo.args for undo in plan_undos(task, model, False) if undo.func is set_generator_state]
 
 
-def plan_undos(task: Task, model: nn.Module, has_written_parameters: bool) -> Iterator[Undo]:
+def reachable(task: Task, model: nn.Module) -> Iterator[tuple[Node, bool]]:
+    """Yield each reference that the user's code can follow, and whether it is the first one to its value."""
     modules = list(model.modules())
     hooks = [hook for module in modules for hook in hooks_of(module)]
+    roots = [task, *modules, *hooks, *model.parameters()]
+    traversal = Traversal(dict(enumerate(roots)), LIMITS, identity=reference_identity)
+    for node in traversal:
+        value = node.value
+        is_first = not traversal.has_seen(node)
+        yield node, is_first
+        if is_first and isinstance(value, Tensor | np.ndarray):
+            traversal.expand(node)
+        elif is_first and is_searched(node):
+            children = (
+                child for child in references_of(value) if not isinstance(child[1], str) or child[1] != PARAMETERS
+            )
+            traversal.enter(node, children)
+
+
+def is_searched(node: Node) -> bool:
+    return not isinstance(node.value, (*ATOMS, *GENERATORS)) and (node.depth == 0 or is_users(node.value))
+
+
+def plan_undos(task: Task, model: nn.Module, has_written_parameters: bool) -> Iterator[Undo]:
     params = list(model.parameters())
     skipped = set() if has_written_parameters else set(map(id, params))
-    traversal = Traversal(dict(enumerate([task, *modules, *hooks, *params])), LIMITS, identity=reference_identity)
     copied_bytes = Counter[bool]()  # a teacher's parameters must not use up the room for other tensors
     for parameter in params:
         yield partial(setattr, parameter, "requires_grad", parameter.requires_grad)
-    for node in traversal:
+    yield partial(remove_hooks_since, next_hook_id(), model)  # a flag that says they are registered is undone too
+    for node, is_first in reachable(task, model):
         value = node.value
         if isinstance(node.holder, type | FunctionType) or node.is_global:
             yield partial(rebind, node)
-        if traversal.has_seen(node):
+        if not is_first:
             continue
         if isinstance(value, Tensor | np.ndarray):
-            traversal.expand(node)
             array = None if id(value) in skipped else writable_part(value)
             is_parameter = isinstance(value, nn.Parameter)
             if array is not None and array.nbytes <= min(LARGE, MAX_COPIED_BYTES - copied_bytes[is_parameter]):
@@ -145,12 +169,41 @@ def plan_undos(task: Task, model: nn.Module, has_written_parameters: bool) -> It
         elif isinstance(value, GENERATORS):
             with contextlib.suppress(NotImplementedError):  # the operating system's generator has no state
                 yield partial(set_generator_state, value, generator_state(value))
-        elif not isinstance(value, ATOMS) and (node.depth == 0 or is_users(value)):
+        elif is_searched(node):
             yield from undos_of_object(value)
-            children = (
-                child for child in references_of(value) if not isinstance(child[1], str) or child[1] != PARAMETERS
-            )
-            traversal.enter(node, children)
+
+
+def next_hook_id() -> int:
+    return RemovableHandle.next_id
+
+
+def remove_hooks_since(first_id: int, model: nn.Module, *others: Holder) -> Callable[[], None]:
+    """Remove the hooks of the user's code whose IDs are at least ``first_id``. Return a function that adds them again.
+
+    Hooks stay if nothing undoes the record of them: in a library, or in an attribute that ``children_of`` skips.
+    """
+    removed = []
+    holders: list[Holder] = []
+    if next_hook_id() > first_id and not any(map(has_record_of_hooks, model.modules())):
+        holders = [*model.modules(), *model.parameters(), *others]
+    for table in (table for holder in holders for table in hook_tables(holder)):
+        for key, hook in list(table.items()):
+            if isinstance(key, int) and key >= first_id and is_own(hook) and not is_library(file_of(hook)):
+                removed.append((table, key, table.pop(key)))
+
+    def add_again() -> None:
+        for table, key, hook in removed:
+            table[key] = hook
+
+    return add_again
+
+
+def has_record_of_hooks(module: nn.Module) -> bool:
+    return any("_hooks" in name for name in vars(module).keys() - MODULE_INTERNALS - {LAZY_HOOKS_FLAG})
+
+
+def file_of(hook: Any) -> str:
+    return getattr(inspect.getmodule(function_of(hook)), "__file__", None) or ""
 
 
 def is_users(value: Any) -> bool:

@@ -64,6 +64,14 @@ def compare_repeated_loss(
     return "equal" if difference <= tolerance and (loss or before) else "unclear"
 
 
+def rounding_of_repeat(is_exact: bool, dtype: str) -> float:
+    """Return the largest difference in the first repeated loss that differs at all, which rounding can still explain.
+
+    Even an exact repeat may round differently, as when ``torch.compile`` has seen other shapes before.
+    """
+    return max(1e-4 if is_exact else 1e-3, base_tolerance("same layout", dtype))
+
+
 def describe_unclear_loss(step: int, loss: float, before: float) -> str:
     return (
         f"Rounding can explain the difference. Step {step} had a loss of {before:.6g}, and of {loss:.6g} when it was "

@@ -51,8 +51,9 @@ WEIGHT_CONVERSION = Feature(
     alternative=SAFETENSORS,
 )
 
-#: Transformers sets this flag when a model first needs its hooks, and a new model installs them again. If the flag gets
-#: another name, it counts as unsaved state and only prevents a switch, so it is never required.
+#: Transformers registers the hooks of this module when a model first needs them, and then sets the flag. A new model
+#: does the same. With other names, they would count as the task's own, so they are never required.
+LAZY_HOOKS_MODULE = "transformers.utils.output_capturing"
 LAZY_HOOKS_FLAG = "_output_capturing_hooks_installed"
 
 QUANTIZED_LAYERS = Feature(

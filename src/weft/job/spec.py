@@ -28,6 +28,14 @@ class AttemptStart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     scores: Scores = Scores()  # those of the newest checkpoint in its run folder
 
 
+class RepeatedSteps(msgspec.Struct, frozen=True):
+    """The logged ``losses`` of the steps from ``first`` on. A relative difference above ``limit`` is no rounding."""
+
+    first: int
+    losses: list[float]
+    limit: float
+
+
 class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The config and run state that every process receives when it starts."""
 
@@ -58,6 +66,7 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     init_from: str = ""  # the checkpoint with the initial weights
     task_version: str = ""  # see RunRecord.task_version
     witness: dict[str, Any] | None = None  # see Resume.witness
+    repeats: RepeatedSteps | None = None  # set if the attempt must reproduce the losses of its first steps
     revisions: list[list[str]] = []  # see Origin.revisions
     saved: SavedModel | None = None  # for the preflight
     probes: ProbeResults | None = None  # for the preflight

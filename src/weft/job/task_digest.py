@@ -15,7 +15,8 @@ from weft.config import TaskRef
 from weft.tasks.identity import identity_of
 from weft.user_code.pinned_sources import INSTALLED
 from weft.utils.ast_parsing import thread_safe_parsing
-from weft.utils.run_record import CodeVersion, code_version, hash_sources
+from weft.utils.digests import hex_digest
+from weft.utils.run_record import CodeVersion, code_version, hash_sources, plain_value
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -46,6 +47,15 @@ def code_of(task: Task | str, is_script: bool = False) -> str:
     except (OSError, TypeError, UnicodeDecodeError):
         return ""
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
+
+
+def instance_version(task: Task) -> str:
+    """Return a digest of what ``RunRecord.task_version`` misses of a new instance: its class and its plain attributes.
+
+    A notebook names the file of a function after the content of its cell.
+    """
+    cell = Path(getattr(getattr(task.loss, "__code__", None), "co_filename", "")).name
+    return hex_digest(repr([type(task).__qualname__, cell, plain_value(vars(task))]), 8)
 
 
 def file_of(task: str) -> Path | None:

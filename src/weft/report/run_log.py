@@ -113,6 +113,7 @@ class RunLog:
                 "losses": list(totals.losses)[-TOTALS_LOSSES:],
                 "findings": totals.findings.rows(),
                 "trend": msgspec.to_builtins(totals.trend),
+                "logged": msgspec.to_builtins(totals.logged.after(totals.saved_step, 2), str_keys=True),
             }
             self._record(Event(kind="totals", time=event.time, role="driver", step=totals.step, values=values))
         self.observer.on_event(event)

@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from weft.events import EndedEarlyPayload, Event, losses_of, number
+from weft.report.logged_losses import LoggedLosses
 from weft.report.loss_trend import LossTrend
 from weft.report.run_state import MemberTotals, RunState, discard_after
 from weft.resilience.scoreboard import none_to_nan
@@ -35,7 +36,8 @@ class RunTotals(RunState):
         self.goals = goals or {}
         self.eval_every = eval_every
         self.losses: deque[tuple[int, float]] = deque(maxlen=4 * TRAIN_LOSS_STEPS)
-        self.logged: dict[int, float] = {}  # losses by step, which survive a rewind for comparison with their repeats
+        self.logged = LoggedLosses()
+        self.saved_step = 0  # that of the latest checkpoint
         self.spent = defaultdict[int, MemberTotals](MemberTotals)  # by worker, excluding the warmup step 1
         self.trend = LossTrend(has_validation_loss="loss" in self.goals or not self.goals)
         self.saving_s = 0.0
@@ -50,7 +52,12 @@ class RunTotals(RunState):
             self.losses += ((step, number(loss)) for step, loss in values["losses"])
             self.findings.extend(values.get("findings", ()))
             self.trend = msgspec.convert(values.get("trend", {}), LossTrend)
+        if event.kind in ("totals", "lost_state") and "logged" in values:
+            self.logged = msgspec.convert(values["logged"], LoggedLosses, str_keys=True)
+        if event.kind == "saved":
+            self.saved_step = event.step
         super().add(event)
+        self.logged.add(event, self.lead)
         if event.kind == "loss" or event.member == self.lead:
             self.losses += losses_of(event)
         match event.kind:
@@ -104,6 +111,8 @@ class RunTotals(RunState):
         """
         earlier = RunTotals(self.total_steps, self.lead, self.goals)
         for event in events:
+            if event.kind in ("restarted", "resumed"):  # the settings may have changed
+                earlier.logged = LoggedLosses()
             if event.kind != "view":  # the log does not show that a restart reinstates the first leader
                 earlier.add(event)
         self.earlier_s = earlier.earlier_s
@@ -112,7 +121,8 @@ class RunTotals(RunState):
         earlier.findings.extend(self.findings.rows())
         self.findings = earlier.findings
         self.witness = earlier.witness
-        self.logged.update(self.losses)
+        self.logged = earlier.logged
+        self.saved_step = step
         self.rewind(step)
 
     @property

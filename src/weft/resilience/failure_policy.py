@@ -29,6 +29,10 @@ class ChangedLoss(errors.WeftError):
     """Raised by a worker that finds that the micro-batches which Weft has chosen change the loss."""
 
 
+class OtherLosses(errors.WeftError):
+    """Raised by the leader if repeated steps have other losses than before. It has sent them in an event."""
+
+
 @dataclass(frozen=True)
 class Failure:
     """A description of how a process failed.

@@ -17,8 +17,6 @@ import msgspec
 from weft import events
 from weft.clusters.gateway import Call, shared_client
 from weft.comm.link import Link, SoloLink, all_gather_object
-from weft.config import COMMON_PART
-from weft.engine.attributes.saved_attributes import ATTRIBUTES
 from weft.engine.context import DELEGATED, SafePoint
 from weft.engine.model.huggingface_meta import export_warning
 from weft.engine.pattern import Pattern
@@ -177,8 +175,6 @@ class Saver:
             self.reporter.send("warning", text=warning, once=True)
         if self.stand_in:
             meta["stand_in"] = self.stand_in
-        if parts.get(COMMON_PART, {}).get(ATTRIBUTES):
-            meta["has_attributes"] = True
         if self.job.revisions:
             meta["revision"] = len(self.job.revisions)
         if scores.step:

@@ -35,6 +35,7 @@ from weft.engine.step.global_batch.group import checking_gathers
 from weft.errors import ConfigError, RunFolderError, WeftError
 from weft.job import validation
 from weft.job.spec import Job
+from weft.job.task_digest import instance_version
 from weft.job.task_loading import load_task, mark_private, task_options
 from weft.job.trained_model import check_model_complete, pick_checkpoint
 from weft.machine.gpu_memory import GpuMemory, reporting_gpu_memory
@@ -53,6 +54,7 @@ from weft.runtime.connections import Connections
 from weft.runtime.cuda_start import check_gpu, when_cuda_starts
 from weft.runtime.early_data import EarlyTask
 from weft.runtime.heartbeat import Heartbeat
+from weft.runtime.repeated_losses import RepeatedLosses
 from weft.runtime.reporter import Reporter
 from weft.runtime.resuming import check_records_pattern, initial_weights, joiner_resume, load_checkpoint
 from weft.runtime.safe_points import drive
@@ -129,6 +131,7 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
     if config.task.target or not pattern.workload.has_private_data:  # an instance's attributes may hold examples
         options = recorded_settings(task_options(task, config.task, config.pinned_options))
         unpinned = recorded_settings(task_options(task, config.task, {}))
+    instance = "" if config.task.target or pattern.workload.has_private_data else instance_version(task)
     request = PreflightRequest(
         task,
         pattern,
@@ -153,7 +156,8 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
     config = adopt_sampling(config, facts.data, 0 if adds_sampler else job.config.batch)
     facts = with_gpu_memory(facts, job)
     record = msgspec.structs.replace(facts.task.record, task_options=options, task_defaults=plain_value(task.defaults))
-    facts = facts.with_task(record=record, unpinned_options=unpinned, libraries=library_versions())
+    versions = library_versions() | ({"the task": instance} if instance else {})
+    facts = facts.with_task(record=record, unpinned_options=unpinned, libraries=versions)
     if why:
         facts = facts.with_findings(about_data=[why, *facts.findings.about_data])
     return config, facts
@@ -229,7 +233,6 @@ def find_checkpoint(handle: ProcessHandle) -> None:
             "libraries": newest.meta.get(LIBRARIES, {}),
             "world": newest.world,
             "revision": newest.meta.get("revision", 0),
-            "has_attributes": newest.meta.get("has_attributes", False),
         }
         handle.send({"path": str(newest.path), "step": newest.step, **report})
 
@@ -279,7 +282,8 @@ def work(handle: ProcessHandle) -> None:
         try:
             with explaining_device_errors(), checking_gathers(process.facts.global_batch):
                 train = resolve(process.role.entry)
-                drive(train(ctx), process.saver, process.world_link, ctx.scoreboard, connections.spans)
+                repeats = RepeatedLosses(job.repeats if ctx.guards_restore else None, process.reporter)
+                drive(train(ctx), process.saver, repeats, process.world_link, ctx.scoreboard, connections.spans)
         except WeftError as error:
             if error.bad_step and process.pattern.recovery.replays_bad_steps and job.joins is None:
                 process.reporter.send("bad_step", **error.bad_step)
@@ -371,9 +375,11 @@ class RoleProcess:
     def _guards_restore(self) -> bool:
         """Return True if the restored run must equal the saved one. Another task or library may differ on purpose."""
         resume = self.resume
-        if resume is None or resume.is_task_changed or self.job.config.accept_lost_state:
+        if self.job.config.accept_lost_state:
             return False
-        return not is_upgraded(resume.meta.get(LIBRARIES, {}), self.facts.task.libraries)
+        if resume is None:  # a gossip peer also restores itself when its group changes
+            return True
+        return not (resume.is_task_changed or is_upgraded(resume.meta.get(LIBRARIES, {}), self.facts.task.libraries))
 
     def make_context(self, connections: Connections) -> Context:
         """Return the argument of the role's entry point."""

@@ -35,16 +35,17 @@ def sum_reports(reports: list[StepReport]) -> dict[str, float]:
     return {name: float(sum(getattr(report, name) for report in reports)) for name in TICK_SUMS}
 
 
+def mean_loss(report: StepReport) -> float:
+    weight = sum(report.weights)
+    return sum(report.losses) / weight if weight else math.nan
+
+
 def summarize_losses(reports: list[StepReport], is_global: bool) -> dict[str, Any]:
     """Return the mean losses of a "ticks" event, with None for those that are not finite."""
-    weights = [sum(report.weights) for report in reports]
-    losses = []
-    for report, weight in zip(reports, weights, strict=True):
-        loss = sum(report.losses) / weight if weight else math.nan
-        losses.append(loss if math.isfinite(loss) else None)
+    losses = [loss if math.isfinite(loss) else None for loss in map(mean_loss, reports)]
     if is_global:
         return {"loss": losses}
-    return {"own_loss": losses, "own_weight": weights}
+    return {"own_loss": losses, "own_weight": [sum(report.weights) for report in reports]}
 
 
 def summarize_rates(reports: list[StepReport]) -> dict[str, Any]:

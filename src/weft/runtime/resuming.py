@@ -15,6 +15,7 @@ from weft.clusters.agents.host_store import HostStore
 from weft.clusters.gateway import shared_client
 from weft.config import COMMON_PART, part_of
 from weft.engine.aspects import EXCHANGE_STATE, INNER
+from weft.engine.attributes.worker_attributes import ATTRIBUTES, DIFFERING, merged
 from weft.engine.checkpoint_conversion import Parts, drop_extra_state
 from weft.engine.context import Resume
 from weft.engine.inspection.rng_state import HOST_RANDOM
@@ -87,9 +88,10 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
             only = (COMMON_PART, part_of(writer))
         tables = list(job.facts.model.build.sliced_tables) if job.facts else []
         is_lazy = pattern.capabilities.splits_model or bool(tables) or (was_split and INNER in lost)
-        lazy = checkpoint.LARGE_STATE if is_lazy else (TASK_STATE,)
+        lazy = checkpoint.LARGE_STATE if is_lazy else (TASK_STATE, ATTRIBUTES)
         loaded = load(only=only, lazy=(*lazy, HOST_RANDOM))
-        upgrade_common_part(loaded.parts[COMMON_PART], loaded.meta)
+        own_part = {} if INNER in lost else loaded.parts.get(part_of(writer), {})
+        upgrade_common_part(loaded.parts[COMMON_PART], loaded.meta, own_part)
         parts = without_task_states(loaded.parts)
 
         # Select this rank's entries of the common part.
@@ -98,8 +100,10 @@ def load_checkpoint(job: Job, pattern: Pattern, rank: int) -> Resume:
         if any(owners) and rank < workers:
             has_same_place = local_batches(saved, len(owners)) == local_batches(pattern, workers)
             select_task_state(load, common, rank, has_same_place)
-        if TASK_STATE in common and not is_lazy:
-            common[TASK_STATE] = checkpoint.materialize(common[TASK_STATE])
+        if common.get(DIFFERING):
+            select_attributes(load, common, rank, local_batches(saved, manifest.world), local_batches(pattern, workers))
+        for key in common.keys() & {TASK_STATE, ATTRIBUTES} if not is_lazy else ():
+            common[key] = checkpoint.materialize(common[key])
         read_generators(common, rank)
 
         # Convert the state to this pattern.
@@ -151,6 +155,19 @@ def select_task_state(load: Load, common: dict[str, Any], rank: int, has_same_pl
         common[TASK_STATE] = load(only=(name,), lazy=checkpoint.LARGE_STATE).parts[name][TASK_STATE]
     elif common[TASK_STATE]:
         common[TASK_STATE]["replaces_others"] = True
+
+
+def select_attributes(load: Load, common: dict[str, Any], rank: int, then: list[int], now: list[int]) -> None:
+    """Put the attributes for worker ``rank`` in ``common``, given each worker's local batch ``then`` and ``now``.
+
+    They are those of the workers that had its local batch, or the first one if the batches are now divided otherwise.
+    """
+    own = rank if then == now and rank < len(now) else 0
+    ranks = sorted((other for other, batch in enumerate(then) if batch == then[own]), key=lambda other: other != own)
+    names = {other: state_part(other) for other in ranks if other in common[DIFFERING]}
+    parts = load(only=tuple(names.values()), lazy=checkpoint.LARGE_STATE).parts
+    workers = [parts[names[other]][ATTRIBUTES] if other in names else {} for other in ranks]
+    common[ATTRIBUTES] = merged(common[ATTRIBUTES], workers)
 
 
 def read_generators(common: dict[str, Any], rank: int) -> None:

@@ -16,14 +16,23 @@ from weft.job.spec import Job
 from weft.machine.out_of_memory import in_phase
 from weft.resilience.scoreboard import Scoreboard, Scores, none_to_nan
 from weft.runtime.checkpointing import Saver
+from weft.runtime.repeated_losses import RepeatedLosses
 from weft.utils.manual_pages import with_page
 
 
-def drive(points: Iterable[SafePoint], saver: Saver, link: Link, board: Scoreboard, spans: Spans | None = None) -> None:
+def drive(
+    points: Iterable[SafePoint],
+    saver: Saver,
+    repeats: RepeatedLosses,
+    link: Link,
+    board: Scoreboard,
+    spans: Spans | None = None,
+) -> None:
     """Run a role's training loop, and evaluate, save or stop between its updates as configured.
 
     Args:
         points: The training loop, which yields after each update.
+        repeats: Compares the first losses with those of an earlier attempt.
         link: Connects the processes that save and evaluate together, unless a safe point has its own link.
         board: The scores of the evaluations so far.
         spans: Records the duration of saves and evaluations, if the run is traced.
@@ -37,6 +46,8 @@ def drive(points: Iterable[SafePoint], saver: Saver, link: Link, board: Scoreboa
             reporter.add(point)
             continue
         point.stop |= saver.job.pauses(point.version)
+        if repeats.holds_back(point, is_last=handler.has_work(point)):
+            continue
         handler.report_step(point)
 
         try:
@@ -81,6 +92,11 @@ class SafePointHandler:
         if point.version > self.reported_step:
             self.reported_step = point.version
             self.reporter.add(point)
+
+    def has_work(self, point: SafePoint) -> bool:
+        """Return True if the processes may save or evaluate at ``point``."""
+        is_due = is_save_due(point, self.job) or is_evaluation_due(point, self.job) or self.board.counts(point.version)
+        return is_due or point.snapshot or point.switch is not None
 
     def handle(self, point: SafePoint) -> bool:
         """Evaluate, save a checkpoint and take a snapshot, if they are due. Return True if the scores end the run."""

@@ -110,13 +110,35 @@ def read_origin(data: bytes) -> Origin:
     return msgspec.structs.replace(origin, command=command)
 
 
-def upgrade_common_part(common: dict[str, Any], meta: Mapping[str, Any]) -> None:
-    """Upgrade the common part of a loaded checkpoint in place."""
+def upgrade_common_part(common: dict[str, Any], meta: Mapping[str, Any], own_part: Mapping[str, Any]) -> None:
+    """Upgrade the common part of a loaded checkpoint in place, for the worker that has saved ``own_part``."""
+    _upgrade_attributes(common, own_part)
     position = meta.get("sampler") or {}
     state = common.get("stream")
     is_undivided_stream = "stream" in position and "shards" not in position
     if is_undivided_stream and not (isinstance(state, dict) and MARKED in state):
         common["stream"] = {MARKED: (state, None)}
+
+
+def _upgrade_attributes(common: dict[str, Any], own_part: Mapping[str, Any]) -> None:
+    """Collect the attributes that earlier releases kept in a worker's own part, and in the task's state."""
+    saved = own_part.get("attributes", common.get("attributes"))
+    settings = (common.get("task_state") or {}).get("settings", {})
+    if saved is None and not settings:
+        return
+    attributes = common["attributes"] = dict(saved or {})
+    flags = {}
+    if (frozen := attributes.pop("frozen parameters", None)) is not None:
+        flags = {name: True for group in common["optimizer"]["param_groups"] for name in group["params"]}
+        flags |= dict.fromkeys(frozen, False)
+    for path, value in settings.items():
+        root, _, key = path.rpartition(".")
+        if key == "requires_grad":
+            flags[root.removeprefix("model.")] = value
+        else:
+            attributes[root] = [*attributes.get(root, ()), [key, ["plain", value]]]
+    if flags:
+        attributes["requires_grad"] = list(flags.items())
 
 
 # What a resume reports

@@ -497,6 +497,22 @@ def test_a_live_stream_resumes_with_a_warning(tmp_path):
     assert outcome(result, "next_examples") == "differed"
 
 
+class EditedLater(Stream):
+    """Its first examples, which a resume compares before it starts, stay as they are."""
+
+    def __iter__(self):
+        for number, (x, y) in enumerate(super().__iter__()):
+            yield x, y + (number >= 64 and os.path.exists("edited"))
+
+
+def test_a_stream_that_has_changed_stops_the_resume(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    run(tmp_path / "run", Wrapping(EditedLater), steps=18, loaders=0)
+    (tmp_path / "edited").touch()
+    with pytest.raises(weft.errors.LostState, match="The training stream yields other examples"):
+        weft.resume(tmp_path / "run", task=Wrapping(EditedLater), steps=20)
+
+
 def test_a_checkpoint_with_a_bare_state_resumes_unchecked(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(StreamFeed, "stream_state", lambda feed: feed.reader.state)

@@ -221,16 +221,14 @@ def test_workers_that_sample_differently_stop_the_run(runs, monkeypatch):
     assert "live_data" in runs.start("unseeded").verified["not_checked"]["distinct_batches"]
 
 
-@pytest.mark.parametrize(
-    ("kind", "task", "message"),
-    [
-        ("level", samplers.LevelPerStep, "other batches when it is replayed up to step 7"),
-        ("weighted", samplers.Reweighting, "other values in sampler.weights"),
-    ],
-)
-def test_an_inexact_resume_is_reported(runs, kind, task, message):
-    result = runs.resume(runs.start(kind, task, steps=7))
-    assert message in result.verified["differed"]["next_examples"]
+def test_a_resume_that_may_be_inexact_is_reported(runs):
+    result = runs.resume(runs.start("level", samplers.LevelPerStep, steps=7))
+    assert "other batches when it is replayed up to step 7" in result.verified["differed"]["next_examples"]
+
+
+def test_a_resume_stops_if_it_has_lost_the_weights_of_its_sampler(runs):
+    with pytest.raises(weft.errors.LostState, match=r"other values in sampler\.weights"):
+        runs.resume(runs.start("weighted", samplers.Reweighting, steps=7))
 
 
 @pytest.mark.parametrize(("before", "after"), [("none", "weighted"), ("weighted", "none")])

@@ -12,7 +12,7 @@ from tests.support.data.loading import SIZES, write_streams
 from tests.support.reference import Regression
 
 from weft.data.seeding import key_int
-from weft.engine.facts import Casting, LoadingFacts
+from weft.engine.facts import Casting, LoadingFacts, TaskFacts
 from weft.engine.feed.batches import BatchLoader
 from weft.engine.feed.loading.stream_feed import StreamFeed
 from weft.engine.feed.loading.stream_libraries import count_shards, indivisible_stage, stream_of
@@ -131,13 +131,12 @@ CHAINS = HUGGING_FACE | {f"wds {name}": row for name, row in WEBDATASET.items()}
 def test_a_restored_stream_continues_like_the_undisturbed_one(folder, name):
     task = Chain(folder, name)
     config = SimpleNamespace(seed=0, partition="shuffle", deadline_s=60, steps=STEPS)
-    facts = SimpleNamespace(loading=LoadingFacts(**probe_stream(task, name, config)))
+    facts = SimpleNamespace(loading=LoadingFacts(**probe_stream(task, name, config)), task=TaskFacts())
     outcomes = set()
 
     def new_feed():
         verifier = Verifier(lambda kind, outcome, **values: outcomes.add(outcome))
         ctx = SimpleNamespace(task=task, config=config, facts=facts, resume=None, verifier=verifier)
-        ctx.pattern = SimpleNamespace(capabilities=SimpleNamespace(saves_attributes=True))
         seed_everything(key_int(0, "data"))
         batches = BatchLoader(None, task, torch.device("cpu"), Casting())
         reader = StreamReader(task.data()[0], 0, BATCH, ctx=ctx)

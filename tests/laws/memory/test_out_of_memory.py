@@ -375,14 +375,13 @@ def test_the_cause_of_a_failure_decides_the_change(tmp_path, monkeypatch, how, f
     assert_equals_plain_loop(result, FailingOnce())
 
 
-@pytest.mark.parametrize(
-    ("task_class", "settings", "text"),
-    [
-        (FailingWithAttribute, {}, "It would reset the attributes"),
-        (FailingOnce, {"pattern": "allreduce"}, "You have set"),
-    ],
-)
-def test_the_pattern_stays_if_it_is_named_or_has_state(tmp_path, task_class, settings, text):
+def test_changed_attributes_do_not_keep_a_run_from_sharding(tmp_path):
     options = {"folder": str(tmp_path), "how": "error"}
-    with pytest.raises(MemberFailed, match=f"not applied --pattern sharded automatically. {text}"):
-        run(task_class, tmp_path / "run", task_options=options, save_every=2, **settings)
+    result, _ = run(FailingWithAttribute, tmp_path / "run", task_options=options, save_every=2)
+    assert result.fitted == {"pattern": "sharded"}
+
+
+def test_the_pattern_stays_if_it_is_named(tmp_path):
+    options = {"folder": str(tmp_path), "how": "error"}
+    with pytest.raises(MemberFailed, match="not applied --pattern sharded automatically. You have set"):
+        run(FailingOnce, tmp_path / "run", task_options=options, save_every=2, pattern="allreduce")

@@ -2,6 +2,7 @@
 
 import copy
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -31,12 +32,17 @@ pytestmark = [
 def resumed(task, folder, pattern="allreduce", job=THREADS):
     unit = "epochs" if isinstance(pattern, weft.Federated) else "steps"
     weft.run(task(), pattern, workers=2, run_dir=folder, **job, **{unit: 6})
-    return weft.resume(folder, task=task(), **{unit: 8})
+    return weft.resume(folder, task=task(), accept_lost_state=True, **{unit: 8})
 
 
 def outcomes_of(result):
     assert CHECK in result.verified["checked"] or CHECK in result.verified["not_checked"]
     return {key: texts[CHECK] for key, texts in result.verified.items() if key != "checked" and CHECK in texts}
+
+
+def unsavable(value):
+    """Return an object that a checkpoint cannot hold if training creates it."""
+    return SimpleNamespace(text=str(value))
 
 
 class Declared(Plain):
@@ -66,7 +72,7 @@ class PartlyDeclared(Declared):
     def after_update(self, model):
         super().after_update(model)
         if self.progress.step == 3:
-            self._count += 1
+            self._count = unsavable(1)
 
 
 class WithCosine(PartlyDeclared):
@@ -142,7 +148,7 @@ class AnnealsByProgress(Anneals):
 class AnnealsAndForgets(Anneals):
     def after_update(self, model):
         super().after_update(model)
-        self._last = [self.updates]
+        self._last = unsavable(self.updates)
 
 
 class LoadsWrongly(Anneals):
@@ -210,7 +216,7 @@ class InPlace(Declared):
 def test_writes_in_place_count_as_those_of_the_hook(tmp_path):
     outcomes = outcomes_of(resumed(InPlace, tmp_path))
     assert list(outcomes) == ["differed"]
-    assert "model.1, self.nested, self.scheduler, self.unversioned, which" in outcomes["differed"]
+    assert "changed model.1, which" in outcomes["differed"]  # the others are saved, although state_dict omits them
 
 
 class Averaged(Plain):
@@ -382,7 +388,7 @@ class CountingLinear(nn.Linear):
     calls = 0
 
     def forward(self, x):
-        self.calls += 1
+        self.calls = unsavable("some")
         return super().forward(x)
 
 
@@ -394,7 +400,6 @@ class CountsInLastStage(Plain):
 
 
 @pytest.mark.multiprocess
-@allow_warnings("CountsInLastStage.loss changes model.5.calls on every call")
 def test_each_pipeline_stage_is_compared(tmp_path):
     with weft.warm():
         result = resumed(CountsInLastStage, tmp_path, "pipeline", JOB)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +21,7 @@ from weft.engine.facts import Facts
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.trial import preflight
+from weft.engine.state.saved_attributes import SavedAttributes
 from weft.errors import WeftError
 from weft.events import read_events
 from weft.finished_run.difference import final_parameters
@@ -231,8 +231,8 @@ def preflight_facts(task: weft.Task, pattern: Pattern) -> Facts:
     [
         (Slow(Lookahead), AllReduce(), ""),
         (LazyAverage(), AllReduce(), r"made.average \(an instance of Average.*resets it.*state_dict"),
-        (Slow(Lookahead), Sharded(), r"Lookahead.count.*'sharded' does not save.*optimizer.state\["),
-        (Counting(), ParameterServer(), r"self.calls.*'ps' does not save"),
+        (Slow(Lookahead), Sharded(), ""),
+        (Counting(), ParameterServer(), ""),
         (Plain(), Sharded(), ""),
     ],
 )
@@ -244,7 +244,7 @@ def test_plan_lists_state_that_a_resume_resets(task: weft.Task, pattern: Pattern
 def test_lazily_created_state_warns_on_save_and_on_resume(tmp_path: Path) -> None:
     with pytest.raises(WeftError):
         train(tmp_path, LazyAverage(step=3), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
-    weft.resume(tmp_path, task=LazyAverage(step=3))
+    weft.resume(tmp_path, task=LazyAverage(step=3), accept_lost_state=True)
     told = [event.values["text"] for event in read_events(tmp_path / "events.jsonl") if event.kind == "warning"]
     assert len([text for text in told if "a resumed run resets it" in text]) == 2
 
@@ -252,7 +252,9 @@ def test_lazily_created_state_warns_on_save_and_on_resume(tmp_path: Path) -> Non
 def test_warns_about_a_checkpoint_without_attributes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """An older version may have written the checkpoint, under another pattern."""
     monkeypatch.setattr(LostStateCheck, "record", lambda self: [])
-    monkeypatch.setattr(AllReduce, "capabilities", replace(AllReduce.capabilities, saves_attributes=False))
+    monkeypatch.setattr(SavedAttributes, "state", lambda self: None)
+    monkeypatch.setattr(SavedAttributes, "parts", lambda self, common: {})
+    monkeypatch.setattr("weft.runtime.main.library_versions", dict)
     with pytest.raises(WeftError):
         train(tmp_path, Counting(), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
     monkeypatch.undo()

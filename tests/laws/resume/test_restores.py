@@ -17,7 +17,7 @@ from torch import nn
 import weft
 from weft.data.sampler import ResumableSampler
 from weft.engine.state.model_state import ModelState
-from weft.errors import CheckpointError, MemberFailed
+from weft.errors import CheckpointError, LostState, MemberFailed
 from weft.events import read_events
 from weft.storage.run_folder import RunFolder
 from weft.testing import kill
@@ -52,7 +52,9 @@ def test_the_witness_sees_state_that_no_checkpoint_holds(pattern, workers, tmp_p
         weft.run(task, pattern, workers=workers, steps=4, run_dir=run, **JOB)
         clean = weft.resume(run, task=task, steps=longer)
         scale.write_text("1.01")
-        changed = weft.resume(run, task=task, steps=2 * longer)
+        with pytest.raises(LostState, match="The loss of a fixed batch"):
+            weft.resume(run, task=task, steps=2 * longer)
+        changed = weft.resume(run, task=task, accept_lost_state=True)
 
     assert set(clean.verified["checked"]) >= RESTORE_CHECKS
     assert not clean.verified["differed"]
@@ -114,7 +116,9 @@ def test_a_broken_restore_is_recorded(check, owner, method, tmp_path, monkeypatc
     weft.run(Plain(), steps=4, run_dir=tmp_path, **THREADS)
     with monkeypatch.context() as patch:
         patch.setattr(owner, method, lambda self, state: None)
-        broken = weft.resume(tmp_path, task=Plain(), steps=8)
+        with pytest.raises(LostState):
+            weft.resume(tmp_path, task=Plain(), steps=8)
+        broken = weft.resume(tmp_path, task=Plain(), accept_lost_state=True)
     later = weft.resume(tmp_path, task=Plain(), steps=10)
     assert list(broken.verified["differed"]) == [check]
     assert later.verified["differed"] == broken.verified["differed"]
@@ -247,8 +251,26 @@ class StoresUnusedLength(StoresLength):
 def test_a_stored_length_that_the_loss_does_not_read_excuses_no_difference(tmp_path, monkeypatch):
     weft.run(StoresUnusedLength(), steps=4, run_dir=tmp_path, **THREADS)
     monkeypatch.setitem(globals(), "SCALE", [2.0])
+    with pytest.raises(LostState, match="The loss of a fixed batch was"):
+        weft.resume(tmp_path, task=StoresUnusedLength(), steps=8)
+
+
+class LiveScale(StoresUnusedLength):
+    live_data = True
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("cause", ["live source", "upgrade", "other attribute"])
+def test_a_difference_that_may_be_intended_gives_a_warning(cause, tmp_path, monkeypatch):
+    task = LiveScale() if cause == "live source" else StoresUnusedLength()
+    weft.run(task, steps=4, run_dir=tmp_path, **THREADS)
+    monkeypatch.setitem(globals(), "SCALE", [2.0])
+    if cause == "upgrade":
+        monkeypatch.setattr(pytest, "__version__", "99")
+    if cause == "other attribute":
+        task.note = "It is no argument of the constructor."
     with pytest.warns(UserWarning, match="The loss of a fixed batch was"):
-        verified = weft.resume(tmp_path, task=StoresUnusedLength(), steps=8).verified
+        verified = weft.resume(tmp_path, task=task, steps=8).verified
     assert list(verified["differed"]) == ["witness_loss"]
 
 
@@ -456,16 +478,15 @@ def test_a_copy_of_the_initial_weights_survives_a_resume_and_a_restart(task, pat
 
 
 @pytest.mark.full
-@allow_warnings("The loss of a fixed batch")
 def test_lost_initial_weights_are_noticed(tmp_path):
     parent = weft.run(Plain(lr=0.1), steps=10, run_dir=tmp_path / "parent", **THREADS)
     weft.run(WithReference(), steps=4, init_from=parent.run_dir, run_dir=tmp_path / "run", **THREADS)
     shutil.rmtree(tmp_path / "run" / ".initial")
     from_parent = weft.resume(tmp_path / "run", task=WithReference(), steps=6)
     shutil.rmtree(parent.run_dir)
-    lost = weft.resume(tmp_path / "run", task=WithReference(), steps=8)
+    with pytest.raises(LostState, match="The loss of a fixed batch"):
+        weft.resume(tmp_path / "run", task=WithReference(), steps=8)
     assert not from_parent.verified["differed"]
-    assert list(lost.verified["differed"]) == ["witness_loss"]
 
 
 class OutlivesItsParent(Plain):

@@ -37,6 +37,7 @@ from weft.patterns.parameter_server.work_queue import Share
 from weft.resilience.scoreboard import Scoreboard
 from weft.runtime import safe_points
 from weft.runtime.checkpointing import Saver
+from weft.runtime.repeated_losses import RepeatedLosses
 
 MODULES = ("server_role", "serving.server", "coordination.coordinator", "coordination.election", "worker")
 DEADLINE_S = 20.0
@@ -439,7 +440,8 @@ def run(
             points = getattr(importlib.import_module(module), name)(ctx)
             named = (dataclasses.replace(p, meta=lambda meta=p.meta: {**meta(), "member": rank}) for p in points)
             job = Job(saving=Saving(save_every), config=config, facts=facts, run_dir="nowhere")
-            safe_points.drive(named, Saver(job, pattern, reporter, rank), SoloLink(), Scoreboard())
+            saver = Saver(job, pattern, reporter, rank)
+            safe_points.drive(named, saver, RepeatedLosses(None, reporter), SoloLink(), Scoreboard())
 
         return live
 

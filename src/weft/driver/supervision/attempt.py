@@ -135,6 +135,7 @@ class Attempt:
             revisions=run.revisions,
             task_version=prepared.changes.record.task_version if prepared.changes else "",
             witness=run.log.totals.witness_at(checkpoint.step) if checkpoint else None,
+            repeats=run.replays.repeats,
         )
         payload = msgspec.to_builtins(self.job)
         self.members = [
@@ -252,6 +253,9 @@ class Attempt:
         if event.kind == "halt":
             self.halt(**event.values)
             return
+        if event.kind == "other_losses":
+            self.run.replays.on_other_losses(event.values["losses"])
+            return
         if self.run.join_server is not None:
             self.run.join_server.on_event(event)
         if event.kind == "roster":
@@ -311,6 +315,9 @@ class Attempt:
             return False
         if self.finished_at < math.inf:
             return True
+        prepared = self.run.prepared
+        if failure.role == "worker" and prepared.pattern.recovery.needs_every_worker(prepared.facts, self.job.config):
+            return False
         has_joiners = not self.monitor.alive.keys() <= self.monitor.roles.keys()  # a restart would discard their work
         if not (is_late or has_joiners) and self.run.refitter.has_remedy(self.run.prepared, failure):
             return False

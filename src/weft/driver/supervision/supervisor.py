@@ -32,10 +32,11 @@ from weft.errors import CheckpointError, DataError, Interrupted, LostState, Memb
 from weft.job.result import RunResult
 from weft.job.spec import SNAPSHOT
 from weft.report.exporters import Observer
+from weft.report.logged_losses import LoggedLosses
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
 from weft.resilience.checkpoint_folder import list_checkpoints, read_encoded_manifest, step_of
-from weft.resilience.failure_policy import ChangedLoss, Failure
+from weft.resilience.failure_policy import ChangedLoss, Failure, OtherLosses
 from weft.resilience.inventory import stored_best
 from weft.resilience.scoreboard import Scores
 from weft.storage.run_folder import RESULT, RunFolder
@@ -164,9 +165,9 @@ def log_resume(prepared: Prepared, checkpoint: NewestCheckpoint, log: RunLog) ->
     log.restore_history(checkpoint.step)
     changes = prepared.changes.notes if prepared.changes else []
     if changes:  # repeated steps are then expected to differ
-        if checkpoint.step + 1 in log.totals.logged:
+        if checkpoint.step + 1 in log.totals.logged.of_batch:
             Verifier(log.emit).skipped(Check.REPEATED_LOSSES, "The run's length, task or settings have changed.")
-        log.totals.logged.clear()
+        log.totals.logged = LoggedLosses()
     log.emit(
         "resumed",
         path=checkpoint.path,
@@ -246,6 +247,8 @@ def restart_after(
 ) -> tuple[SupervisedRun, NewestCheckpoint | None]:
     """Return the run and the checkpoint for another attempt, after one that began at ``checkpoint`` has failed."""
     failure = failed.culprit
+    if failure.kind == OtherLosses.__name__:
+        return run, repeat_again(run)
     if not (run.interrupts.count or run.replays.bad_step) and run.switcher.blames_switch(failure):
         checkpoint = find_restart_point(run)
         prepared = run.switcher.undone(checkpoint.step if checkpoint else 0)
@@ -261,6 +264,17 @@ def restart_after(
     if may_give_way and failure.is_out_of_memory:
         return restart_in_next_layout(run, failure)
     return run, prepare_restart(run, failed)
+
+
+def repeat_again(run: SupervisedRun) -> NewestCheckpoint | None:
+    """Restart after repeated steps had other losses. Raise LostState if that has happened twice in the same way."""
+    if difference := run.replays.confirmed_difference():
+        raise lost_state_error(difference, run.resume_command)
+    if run.interrupts.count:
+        raise Interrupted(f"Stopped without a new checkpoint. Resume with: {run.resume_command}")
+    run.saver.begin_restart()
+    reason = "the loss is random" if run.replays.is_random else "checking why a repeated step had another loss"
+    return roll_back(run, reason)
 
 
 def is_new_layout(run: SupervisedRun, checkpoint: NewestCheckpoint | None) -> bool:

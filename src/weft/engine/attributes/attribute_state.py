@@ -6,7 +6,7 @@ construction. A resumed run constructs the objects again and then applies the sa
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
 import torch
@@ -15,16 +15,18 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from weft.engine.attributes.changes import ChangeCodec
-from weft.engine.attributes.snapshots import NO_STATE, ValueSnapshot, take_snapshots
+from weft.engine.attributes.snapshots import NO_STATE, SHARDED, ValueSnapshot, take_snapshots
+from weft.engine.attributes.worker_attributes import INITIAL
 from weft.engine.inspection.fingerprints import class_name, fingerprint, short_digest
-from weft.engine.inspection.object_parts import children_of, hooks_of
+from weft.engine.inspection.hooks import own_hooks_of
+from weft.engine.inspection.object_parts import children_of
 from weft.engine.inspection.traversal import Node, is_opaque, path_of
 from weft.engine.model.running_buffers import saved_buffers
 from weft.engine.optimizers.optimizer_state import inner_optimizers
 from weft.task import Task
 
 FROZEN = "frozen parameters"
-INITIAL = "initial values"  # digests of what the changed attributes were after construction
+REQUIRES_GRAD = "requires_grad"  # the root of the saved flags that training has changed, by parameter
 
 
 class Location(NamedTuple):
@@ -40,8 +42,11 @@ class Location(NamedTuple):
 class AttributeState:
     """Tracks changes to the plain attributes of a task, model and optimizer, so that checkpoints can include them.
 
-    Create the tracker after the model and optimizer, but before loading a checkpoint. With ``has_declared_state``,
-    the task's ``state_dict`` is saved elsewhere, and replaces the search of the task.
+    Create the tracker after the model and optimizer, but before loading a checkpoint.
+
+    Args:
+        has_declared_state: Whether the task has a ``state_dict``, so that most of its attributes are not saved here.
+        device: Where the model computes. The default is the device of its first parameter.
     """
 
     def __init__(
@@ -51,23 +56,27 @@ class AttributeState:
         optimizer: Optimizer | None = None,
         schedule: LRScheduler | None = None,
         has_declared_state: bool = False,
+        device: torch.device | None = None,
     ) -> None:
         self.optimizer = optimizer
         self.schedule = schedule
         self.params = dict(model.named_parameters())
         saved = saved_buffers(model)
         buffers = {name: buffer for name, buffer in model.named_buffers() if name in saved}
-        device = next((p.device for p in model.parameters()), torch.device("cpu"))
+        device = device or next((p.device for p in model.parameters()), torch.device("cpu"))
         self.codec = ChangeCodec(self.params | buffers, device)
         self.roots = _roots(task, model, optimizer)
-        self._declared = task if has_declared_state and not isinstance(task, nn.Module) else object()
+        self.optimizer_roots = [name for name, root in self.roots.items() if isinstance(root, Optimizer)]
+        if has_declared_state:  # an object that the model also holds must belong to the model
+            self.roots["self"] = self.roots.pop("self")
         self.baseline = self._snapshots()
 
     def _snapshots(self) -> dict[str, ValueSnapshot]:
-        def skip_declared(node: Node) -> ValueSnapshot | None:
-            return ValueSnapshot(NO_STATE) if node.value is self._declared else None
+        def skip_parameters(node: Node) -> ValueSnapshot | None:  # FSDP replaces them with its gathered copies
+            is_of_model = node.depth == 1 and node.keys[0].startswith("model")
+            return ValueSnapshot(NO_STATE) if is_of_model and node.keys[1] == "_parameters" else None
 
-        snapshots = take_snapshots(self.roots, self.codec.tensor_names, self.optimizer, self.schedule, skip_declared)
+        snapshots = take_snapshots(self.roots, self.codec.tensor_names, self.optimizer, self.schedule, skip_parameters)
         frozen = [name for name, p in self.params.items() if not p.requires_grad]
         return snapshots | {FROZEN: ValueSnapshot(list, frozen)}
 
@@ -81,7 +90,7 @@ class AttributeState:
             path, snapshot = pending.pop()
             if path in wanted:
                 kind = getattr(snapshot.kind, "__name__", snapshot.kind)
-                digests[path] = short_digest([kind, snapshot.content])
+                digests[path] = short_digest([kind, None if kind == SHARDED else snapshot.content])
             if path in holders:
                 pending += [(path_of((path, key)), part) for key, part in (snapshot.parts or {}).items()]
         return digests
@@ -108,24 +117,28 @@ class AttributeState:
         return {each.path: fingerprint(each.value, quick=True, default=class_name) for each in self.places()}
 
     def optimizer_tensors(self) -> list[str]:
-        """Return the paths of tensors in attributes of the optimizer and of hooks, whether or not they changed."""
-        paths: list[str] = []
-        for name, snapshot in self._snapshots().items():
-            if isinstance(self.roots.get(name), Optimizer) or name.startswith("hook "):
-                paths += _tensor_paths(snapshot, name)
-        return paths
+        """Return the paths of tensors in attributes of the optimizer, whether or not they changed."""
+        snapshots = self._snapshots()
+        return [path for name in self.optimizer_roots for path in _tensor_paths(snapshots[name], name)]
 
-    def state(self) -> tuple[dict[str, Any], list[str]]:
-        """Return the changes to pass to ``load``, and a description of each changed value that cannot be saved."""
+    def state(self, task_keys: Collection[str] | None = None) -> tuple[dict[str, Any], list[str]]:
+        """Return the changes to pass to ``load``, and a description of each changed value that cannot be saved.
+
+        Args:
+            task_keys: The only attributes of the task to include. The default is all of them.
+        """
         state: dict[str, Any] = {}
         paths: list[str] = []
         lost: list[str] = []
         for name, now in self._snapshots().items():
             was = self.baseline[name]
+            if name == "self" and task_keys is not None:
+                was, now = (_with_parts(each, task_keys) for each in (was, now))
             if was == now:
                 continue
             if name == FROZEN:
-                state[name] = now.content
+                changed = sorted({*was.content} ^ {*now.content})
+                state[REQUIRES_GRAD] = [[param, self.params[param].requires_grad] for param in changed]
                 continue
             paths += [place.path for place in _changed_locations(was, now, Location(name, self.roots, name))]
             changes, unsaved = self.codec.encode_root(self.roots[name], was, now, name)
@@ -140,12 +153,9 @@ class AttributeState:
     @torch.no_grad()
     def load(self, saved: Mapping[str, Any]) -> None:
         """Apply the saved changes. Changes to objects that the task no longer creates are skipped."""
-        if FROZEN in saved and self.optimizer is not None:  # training may have unfrozen what optimizer() froze
-            stepped = {p for group in self.optimizer.param_groups for p in group["params"]}
-            for p in stepped.intersection(self.params.values()):
-                p.requires_grad_(True)
-        for name in saved.get(FROZEN, ()):
-            self.params[name].requires_grad_(False)
+        for name, flag in saved.get(REQUIRES_GRAD, ()):
+            if name in self.params:
+                self.params[name].requires_grad_(flag)
         for name, changes in saved.items():
             if name not in self.roots:
                 continue
@@ -162,11 +172,16 @@ def _roots(task: Task, model: nn.Module, optimizer: Optimizer | None) -> dict[st
         name = type(each).__name__
         roots[f"{name} {index}" if index else name] = each
     hooked: list[Any] = [*optimizers, *model.modules(), *model.parameters()]
-    hooks = [hook for each in hooked for hook in hooks_of(each) if not is_opaque(hook)]
+    hooks = [hook for each in hooked for hook in own_hooks_of(each) if not is_opaque(hook)]
     for index, hook in enumerate(hooks):
         name = getattr(hook, "__name__", type(hook).__name__)
         roots[f"hook {index} ({name})"] = hook
     return roots
+
+
+def _with_parts(snapshot: ValueSnapshot, keys: Collection[str]) -> ValueSnapshot:
+    parts = {key: part for key, part in (snapshot.parts or {}).items() if key in keys}
+    return ValueSnapshot(object, None, parts)
 
 
 def _changed_locations(was: ValueSnapshot | None, now: ValueSnapshot, at: Location) -> Iterator[Location]:

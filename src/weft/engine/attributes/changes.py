@@ -9,9 +9,10 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
+from torch.utils._pytree import tree_map_only
 
-from weft.engine.attributes.snapshots import NO_STATE, SAVED, STATE_DICT, UNSEEN, ValueSnapshot
-from weft.engine.inspection.fingerprints import fingerprint
+from weft.engine.attributes.snapshots import NO_STATE, SAVED, SHARDED, STATE_DICT, UNSEEN, ValueSnapshot
+from weft.engine.inspection.fingerprints import fingerprint, local_part
 from weft.engine.inspection.object_parts import (
     CONTAINERS,
     PLAIN,
@@ -64,7 +65,8 @@ class ChangeCodec:
             path = name if key is None else f"{name}.{key}"
             try:
                 change = self.encode(parts[key], before.get(key), snapshot, path)
-                encode(path, change)  # find unsupported values now, before they can fail the save
+                # Find unsupported values now, before they can fail the save.
+                encode(path, tree_map_only(Tensor, local_part, change))
             except CheckpointError as error:
                 lost.append(error.message)
             except NotSaved as error:
@@ -117,6 +119,8 @@ class ChangeCodec:
         parts = children_of(value)
         changes = []
         for key, snapshot in after.items():
+            if snapshot == before.get(key):
+                continue
             stored_key = self._encode_key(key, path)
             change = self.encode(parts[key], before.get(key), snapshot, f"{path}.{stored_key[1]}")
             if change is not None:
@@ -208,6 +212,6 @@ class ChangeCodec:
 
 
 def _has_numeric_state(snapshot: ValueSnapshot) -> bool:
-    if snapshot.kind in (Tensor, int, float, STATE_DICT, *GENERATORS):
+    if snapshot.kind in (Tensor, int, float, SHARDED, STATE_DICT, *GENERATORS):
         return True
     return any(map(_has_numeric_state, (snapshot.parts or {}).values()))

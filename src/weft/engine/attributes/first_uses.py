@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from typing import Any
 
@@ -13,6 +14,7 @@ from weft.user_code.patching import Patches
 
 #: Reading one of these gives access to all attributes, as ``vars``, ``copy`` and ``pickle`` do.
 WHOLE_OBJECT = ("__dict__", "__reduce_ex__")
+_patching = threading.Lock()  # workers that are threads share the class of their task
 
 
 class FirstUses:
@@ -71,3 +73,15 @@ class FirstUses:
 
     def close(self) -> None:
         self._patches.undo()
+
+
+@contextmanager
+def reading(holder: Any, names: Iterable[str]) -> Iterator[set[str]]:
+    """Yield a set that receives, on exit, those of the attributes ``names`` that were read in this context."""
+    read: set[str] = set()
+    with _patching, closing(FirstUses()) as uses:
+        for name in names:
+            uses.watch(holder, name, name)
+        with uses.counting_copies():
+            yield read
+        read.update(uses.take_read())

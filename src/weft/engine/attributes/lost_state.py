@@ -98,6 +98,10 @@ class LostStateCheck:
     def _is_by_hook(self, path: str) -> bool:
         return not self._by_hook.isdisjoint(enclosing_paths(path))
 
+    def changed_by_hook(self) -> set[str]:
+        """Return the names of the task's attributes in which a hook has changed something."""
+        return {path.split(".")[1] for path in self._by_hook if path.startswith("self.")}
+
     @contextmanager
     def watching_hook(self) -> Iterator[None]:
         """Note what changes in this context. Marks miss a write through ``tensor.data``, so some calls use digests."""

@@ -15,12 +15,14 @@ from weft.engine.inspection.object_parts import COLLECTIONS, PLAIN, children_of,
 from weft.engine.inspection.rng_state import GENERATORS, generator_state
 from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, MAX_ITEMS, Node, Traversal, children, is_opaque
 from weft.engine.optimizers.combined_optimizer import CombinedOptimizer
+from weft.task import Task
 
 # Special values of ``ValueSnapshot.kind``
 SAVED = "saved"  # a tensor of the model, which is checkpointed separately
 NO_STATE = "no state"
 UNSEEN = "unseen"  # exceeds a limit, or raised an error when it was inspected
 STATE_DICT = "state_dict"
+SHARDED = "sharded"  # a DTensor
 
 
 class ValueSnapshot(NamedTuple):
@@ -77,7 +79,7 @@ class _Search:
     def of_object(self, node: Node) -> ValueSnapshot:
         value = node.value
         # The state_dicts of modules and of the run's optimizers omit plain attributes, so those are searched instead.
-        is_searched = isinstance(value, nn.Module) or (node.depth == 0 and isinstance(value, Optimizer))
+        is_searched = isinstance(value, nn.Module) or (node.depth == 0 and isinstance(value, Optimizer | Task))
         if has_state_dict(value) and not is_searched:
             self.traversal.expand(node)
             state = type(value).__name__, value.state_dict()
@@ -128,6 +130,8 @@ def _of_atom(value: Any) -> ValueSnapshot:
         # A tensor in an autograd graph belongs to a single step.
         if value.grad_fn is not None or value.is_meta or value.is_nested or value.is_quantized or is_freed(value):
             return ValueSnapshot(NO_STATE)
+        if hasattr(value, "placements"):  # all ranks must see a change, even one whose shard has kept its values
+            return ValueSnapshot(SHARDED, (id(value), value._version, fingerprint(value, quick=True)))
         kind = Tensor
     elif value.dtype.kind not in "biufc":
         return ValueSnapshot(NO_STATE)

@@ -16,16 +16,17 @@ def unsavable_state_warning(names: Sequence[str]) -> str:
     """Return a warning about state that no checkpoint can hold."""
     return (
         f"Training changes {abbreviate_names(names)}, which cannot be saved in a checkpoint, so a resumed run resets "
-        "it. Create it together with the model or optimizer, and give its class state_dict() and load_state_dict()."
+        "it, and stops if that changes the loss. Create it together with the model or optimizer, and give its class "
+        "state_dict() and load_state_dict()."
     )
 
 
-def omitted_state_warning(names: Sequence[str], pattern: str) -> str:
-    """Return a warning about state that this pattern's checkpoints omit, although other patterns save it."""
+def divided_optimizer_warning(names: Sequence[str]) -> str:
+    """Return a warning about tensors that an optimizer keeps for the parameters of one pipeline stage or server."""
     return (
-        f"Training changes {abbreviate_names(names)}, which pattern {pattern!r} does not save, so a resumed run "
-        "resets it. Give the task state_dict() and load_state_dict() methods for it, or keep it in "
-        "optimizer.state[parameter] or a buffer (register_buffer). Or use --pattern allreduce, which saves it."
+        f"The optimizer keeps tensors in {abbreviate_names(names)}, which a checkpoint cannot divide among several "
+        "servers, or among other pipeline stages than those that saved them. A restart or a resume that needs this "
+        "stops. Keep them in optimizer.state[parameter]."
     )
 
 

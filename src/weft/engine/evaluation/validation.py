@@ -203,6 +203,7 @@ class Validation:
         seed_torch(key_int(worker.seed, "evaluate"))
         weigher = LossWeigher(ctx.task, ctx.facts.findings.weighting)
         with (
+            worker.evaluating(),
             summing_losses_with(partial(weigher.loss_sums, ctx.config.batch)),
             discard_writes(worker.buffers.running_places),
             evaluating(worker.model, ctx.facts.task.evaluates_with_gradients, self._switched_optimizer),

@@ -35,8 +35,8 @@ def tie_to_task(reader: StreamReader, ctx: Context) -> None:
         return stream
 
     reader.source.renew = renew
-    if ctx.pattern.capabilities.saves_attributes:
-        reader.source.remember = partial(remember_attributes, ctx.task)
+    reader.source.is_independent = lambda: new_copy(ctx.task, reader.source.dataset, ctx.config.seed) is not None
+    reader.source.remember = partial(remember_attributes, ctx.task)
 
 
 def new_copy(task: Task, stream: Any, seed: int) -> Any:

@@ -48,7 +48,7 @@ def fingerprint(value: Any, *, quick: bool = False, default: Callable[[Any], Any
         if isinstance(part, Tensor):
             if is_freed(part):
                 return tuple(part.shape), part.dtype
-            dense = part.detach().to_dense()
+            dense = local_part(part.detach()).to_dense()
             is_sampled = quick and dense.nbytes > LARGE
             version = part._version if is_sampled and not part.is_inference() else 0
             return tuple(part.shape), part.dtype, version, checksum(sampled(dense) if quick else dense)
@@ -91,6 +91,11 @@ def pickled_parts(value: Any) -> Any:
     reduce = copyreg.dispatch_table.get(type(value))
     parts: Any = reduce(value) if reduce else value.__reduce_ex__(4)
     return [list(part) if isinstance(part, Iterator) else part for part in parts]
+
+
+def local_part(tensor: Any) -> Any:
+    """Return this rank's shard of a DTensor, whose module is slow to import, or any other tensor as it is."""
+    return tensor.to_local() if hasattr(tensor, "placements") else tensor
 
 
 def is_freed(tensor: Tensor) -> bool:

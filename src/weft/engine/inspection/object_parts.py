@@ -119,15 +119,6 @@ def has_state_dict(value: Any) -> bool:
         return False
 
 
-def hooks_of(thing: nn.Module | torch.optim.Optimizer | Tensor) -> Iterator[Any]:
-    """Yield the hooks registered on a module, optimizer or tensor."""
-    names = ("_backward_hooks", "_post_accumulate_grad_hooks") if isinstance(thing, Tensor) else vars(thing)
-    for name in names:
-        hooks = getattr(thing, name, None) if name.endswith("_hooks") else None
-        if isinstance(hooks, Mapping):
-            yield from hooks.values()
-
-
 def _closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
     for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
         try:

@@ -8,7 +8,8 @@ from collections.abc import Callable, Hashable, Iterator, Mapping
 from torch import nn
 from torch.nn.utils.parametrize import type_before_parametrizations
 
-from weft.engine.inspection.object_parts import PLAIN, hooks_of
+from weft.engine.inspection.hooks import hooks_of
+from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.model.blocks import kind_of
 from weft.engine.model.deferred_init import all_tensors
 

@@ -38,7 +38,7 @@ from torch.utils._pytree import tree_leaves, tree_map, tree_map_only
 
 from weft.engine.facts import LARGE_BYTES
 from weft.engine.inspection.fingerprints import fingerprint
-from weft.engine.inspection.object_parts import hooks_of
+from weft.engine.inspection.hooks import hooks_of
 from weft.engine.model.batch_placement import is_dense
 from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.lazy_safetensors import FileTensor, lazy_safetensors

@@ -19,7 +19,8 @@ from torch.nn.utils.parametrize import ParametrizationList
 from torch.nn.utils.weight_norm import WeightNorm
 from torch.utils._pytree import tree_flatten, tree_leaves
 
-from weft.engine.inspection.object_parts import PLAIN, hooks_of, inspectable_children
+from weft.engine.inspection.hooks import hooks_of
+from weft.engine.inspection.object_parts import PLAIN, inspectable_children
 from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.step.step_timer import synchronized_time
 

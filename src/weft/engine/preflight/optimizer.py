@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import nn
 
 from weft.engine.attributes.attribute_state import AttributeState
-from weft.engine.attributes.state_warnings import omitted_state_warning, unsavable_state_warning
+from weft.engine.attributes.state_warnings import unsavable_state_warning
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.inspection.fingerprints import fingerprint, sampled
 from weft.engine.inspection.object_parts import inspectable_children
 from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
 from weft.engine.metric_goals import NO_VALIDATION
-from weft.engine.model.config_changes import outside_configs
 from weft.engine.model.parameters import describe_foreign_parameter
 from weft.engine.optimizers.combined_optimizer import CombinedOptimizer
 from weft.engine.optimizers.elementwise_optimizers import has_hooks
@@ -288,14 +287,9 @@ class StepSideEffects:
                 yield f"{name!r} of the model"
 
 
-def unsaved_state_warning(attributes: AttributeState, pattern: Pattern, saved: Collection[str] = ()) -> str:
-    """Return a warning if training changes plain attributes that the pattern's checkpoints do not save, or ""."""
+def unsaved_state_warning(attributes: AttributeState, has_declared_state: bool) -> str:
+    """Return a warning if training changes plain attributes that no checkpoint can hold, or ""."""
     optimizer = attributes.optimizer
     state = optimizer.state_dict() if optimizer is not None else {}
-    if pattern.capabilities.saves_attributes:
-        lost = [*attributes.state()[1], *custom_entries(state)[1]]
-        return unsavable_state_warning(lost) if lost else ""
-    left_out = dict.fromkeys([*outside_configs(attributes.places()), *attributes.optimizer_tensors()])
-    for path in saved:
-        left_out.pop(path, None)
-    return omitted_state_warning(list(left_out), pattern.name) if left_out else ""
+    lost = [*attributes.state(task_keys=() if has_declared_state else None)[1], *custom_entries(state)[1]]
+    return unsavable_state_warning(lost) if lost else ""

@@ -9,8 +9,7 @@ import torch
 from torch import nn
 
 from weft.config import Config
-from weft.engine.attributes.attribute_state import FROZEN, AttributeState
-from weft.engine.attributes.settings import Settings
+from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.inspection.fingerprints import checksum
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.optimizer import unsaved_state_warning
@@ -84,4 +83,4 @@ def try_after_update(
         if before:
             check_unwritten(task, pattern, before, versions_of(model, checksum))
     set_progress(task, step=0)
-    return unsaved_state_warning(attributes, pattern, saved=[*Settings(task, model).values(), FROZEN])
+    return unsaved_state_warning(attributes, "state_dict" in hooks)

@@ -298,7 +298,7 @@ class TrialStep:
         is_random = random_state(used.values()) != rng_before
         if step_watcher is not None:
             step_watcher.check(self.pattern)
-        unsaved = unsaved_state_warning(self.attributes, self.pattern, saved=["self"] if has_declared_state else [])
+        unsaved = unsaved_state_warning(self.attributes, has_declared_state)
         if self.pattern.capabilities.splits_model:
             check_state(self.optimizer)
         changed_attributes = [each for each in self.attributes.places() if each.path.startswith(("self.", "model."))]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -12,11 +12,12 @@ from torch.utils._pytree import tree_map_only
 
 from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART
+from weft.engine.attributes.first_uses import reading
 from weft.engine.attributes.lost_state import LostStateCheck
-from weft.engine.attributes.settings import Settings
 from weft.engine.attributes.state_warnings import overridden_state_warning
 from weft.engine.context import Resume
 from weft.engine.inspection.fingerprints import fingerprint
+from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.inspection.rng_state import optimizer_step_rng
 from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.saved_tensors import place_like
@@ -62,13 +63,12 @@ class TaskHooks:
         self.ctx = ctx
         self.hooks: dict[str, Any] = {name: find_hook(ctx.task, name) for name in ctx.facts.task.hooks}
         self.has_state = "state_dict" in self.hooks
-        self.saves_per_worker = ctx.facts.task.saves_state
+        self.saves_per_worker = self.has_state
         self.lost_state = LostStateCheck(ctx, worker.model)
-        self.settings = Settings(ctx.task, worker.model) if "after_update" in self.hooks else None
 
     def after_update(self) -> None:
         """Call the hook with random numbers that are the same on all workers."""
-        if self.settings is None:  # there is no hook
+        if "after_update" not in self.hooks:
             return
         worker = self.worker
         may_write = self.ctx.pattern.capabilities.is_synchronous
@@ -77,7 +77,6 @@ class TaskHooks:
             torch.no_grad(),
             optimizer_step_rng(worker.seed, worker.step, "hook"),
             gathering(reject_gather),
-            self.settings.watching(),
             self.lost_state.watching_hook(),
             worker.showing_update(),
             self.accessing_model(),
@@ -95,17 +94,27 @@ class TaskHooks:
 
     def state(self) -> dict[str, Any]:
         """Return this worker's entry for ``TASK_STATE``, without a state that cannot be saved."""
-        settings = {} if self.settings is None else {"settings": self.settings.changes()}
         if not self.has_state:
-            return settings
-        entry = self.saved_form() | settings | {"initial": self.ctx.facts.task.initial_state}
+            return {}
+        state, sharded_like = self.sliced(self.declared_state())
+        entry = {"state": state, "sharded_like": sharded_like, "initial": self.ctx.facts.task.initial_state}
         try:
             encode(f"{type(self.ctx.task).__name__}.state_dict()", entry["state"])
         except CheckpointError as error:
             text = f"A resumed run resets the task's state: {error.message}"
             self.ctx.emit("warning", text=with_page(text, "resume"), once=True)
-            return settings
+            return {}
         return entry
+
+    def undeclared(self, names: Collection[str]) -> set[str]:
+        """Return those attributes of the task that its ``state_dict`` does not read, or that cost nothing to save."""
+        task = self.ctx.task
+        objects = [name for name in names if not isinstance(vars(task).get(name), PLAIN)]
+        if not objects:
+            return set(names)
+        with reading(task, objects) as declared:
+            self.declared_state()
+        return set(names) - declared
 
     def parts(self, common: dict[str, Any]) -> dict[str, Any]:
         """Return the part for this rank's state if no lower rank has the same, and note the owners in ``common``.
@@ -120,18 +129,11 @@ class TaskHooks:
             return {state_part(link.rank): {TASK_STATE: common[TASK_STATE]}}
         return {}
 
-    def saved_settings(self, resume: Resume) -> Mapping[str, Any]:
-        """Return the settings that ``load`` restores, by path."""
-        entry = resume.parts[COMMON_PART].get(TASK_STATE) or {}
-        return {} if self.settings is None else entry.get("settings", {})
-
     def load(self, resume: Resume) -> None:
         entry = resume.parts[COMMON_PART].get(TASK_STATE) or {}
         if entry.get("replaces_others"):
             text = "The workers saved different task states, but now all continue with the state of worker 0."
             self.ctx.emit("warning", text=with_page(text, "resume"), once=True)
-        if self.settings is not None:
-            self.settings.load(self.saved_settings(resume), resume.changed)
         if not (self.has_state and "state" in entry):
             return
 
@@ -142,17 +144,25 @@ class TaskHooks:
             self.ctx.emit(
                 "warning", text=with_page(overridden_state_warning(["self.state_dict()"]), "resume"), once=True
             )
-        state = self.live_form(entry)
+        live = self.hooks["state_dict"]()
+        state = place_like(self.sharded(entry["state"], entry.get("sharded_like", {}), live), live, self.ctx.device)
         with torch.no_grad(), self.accessing_model():
             self.hooks["load_state_dict"](state)
 
-    def saved_form(self) -> dict[str, Any]:
-        return {"state": self.hooks["state_dict"]()}
+    def declared_state(self) -> Any:
+        return self.hooks["state_dict"]()
 
-    def live_form(self, entry: Mapping[str, Any]) -> Any:
-        """Return a copy of the saved state on this worker's device."""
-        state = materialize(tree_map_only(Tensor, lambda tensor: tensor.detach().clone(), entry["state"]))
-        return place_like(state, self.hooks["state_dict"](), self.ctx.device)
+    def sliced(self, state: Any, owner: str = "") -> tuple[Any, dict[str, str]]:
+        """Return ``state`` for a checkpoint, and for each sharded tensor the parameter that has the same layout.
+
+        Args:
+            owner: Names the state, unless it is the task's ``state_dict``.
+        """
+        return state, {}
+
+    def sharded(self, state: Any, sharded_like: Mapping[str, str], live: Any = None) -> Any:
+        """Return a copy of a state that ``sliced`` has returned. Its tensors get the layouts of those in ``live``."""
+        return materialize(tree_map_only(Tensor, lambda tensor: tensor.detach().clone(), state))
 
 
 class VersionedData(FunctionMode):

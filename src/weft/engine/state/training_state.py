@@ -9,6 +9,7 @@ from typing import Any
 from weft.config import COMMON_PART, part_of
 from weft.engine.attributes.lost_state import DIGESTS
 from weft.engine.attributes.state_warnings import overridden_state_warning
+from weft.engine.attributes.worker_attributes import ATTRIBUTES
 from weft.engine.checks.restored_state import verify_optimizer, verify_weights
 from weft.engine.context import Context, Resume
 from weft.engine.feed.loading.dataset_state import DatasetState
@@ -21,6 +22,7 @@ from weft.engine.optimizers.hyperparameters import adopt_hyperparameters
 from weft.engine.optimizers.optimizer_modes import has_modes
 from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.state.model_state import ModelState
+from weft.engine.state.saved_attributes import SavedAttributes
 from weft.engine.state.task_hooks import TASK_STATE, TaskHooks
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.step.training_data import TrainingData
@@ -41,6 +43,7 @@ class TrainingState:
     schedule: Any
     chain: Sequence[Transform]
     hooks: TaskHooks
+    attributes: SavedAttributes
     data: TrainingData
     datasets: DatasetState
 
@@ -81,8 +84,9 @@ class TrainingState:
             "chain": chain_state(self.chain),
             "stream": self.data.feed.stream_state(),
         }
-        if self.worker.ctx.facts.task.saves_state:
+        if self.hooks.has_state:
             state[TASK_STATE] = self.hooks.state()
+        state[ATTRIBUTES] = self.attributes.state()
         return state | self.worker.scaler.state() | self.worker.own_state()
 
     def meta(self) -> dict[str, Any]:
@@ -150,8 +154,7 @@ class TrainingState:
     def _load_attributes(self, resume: Resume) -> None:
         worker = self.worker
         options = options_of(worker.optimizer)
-        if worker.attributes is not None:
-            worker.attributes.load(resume, self.hooks.saved_settings(resume))
+        self.attributes.load(resume)
         self.hooks.load(resume)
 
         # An attribute may refer to a parameter group or to a nested scheduler, and so undo the user's changes.

@@ -16,8 +16,10 @@ from torch.utils._pytree import tree_leaves
 from weft.comm.link import all_gather_object
 from weft.engine.attributes.digests import Digests, enclosing_paths, is_structure, layout_of
 from weft.engine.attributes.first_uses import FirstUses
+from weft.engine.attributes.registered_hooks import HOOK_REMEDY, describe_hooks
 from weft.engine.context import Objection
 from weft.engine.model.config_changes import is_config
+from weft.engine.state.saved_attributes import SavedAttributes
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.exchange import WorkerModel
 from weft.internals.integrations import LAZY_HOOKS_FLAG
@@ -36,15 +38,18 @@ class Changes(msgspec.Struct):
     own: dict[str, str]
     shared: dict[str, str]
     unsaved: list[str]
+    hooks: list[str]
 
 
-def objection_to_switch(worker: WorkerModel, hooks: TaskHooks) -> Objection:
+def objection_to_switch(worker: WorkerModel, hooks: TaskHooks, attributes: SavedAttributes) -> Objection:
     """Return what the changed state rules out. All ranks must call this together."""
-    workers = msgspec.convert(all_gather_object(worker.link, changes_of(worker, hooks)), list[Changes])
+    workers = msgspec.convert(all_gather_object(worker.link, changes_of(worker, hooks, attributes)), list[Changes])
 
     def names(paths: Iterable[str]) -> str:
         return abbreviate_names(hooks.lost_state.attributes_holding(paths))
 
+    if registered := sorted({name for each in workers for name in each.hooks}):
+        return Objection(to_restart=f"training has {describe_hooks(registered)}. {HOOK_REMEDY}")
     unsaved = {path for each in workers for path in each.unsaved}
     unsaved |= differing_paths((each.local_batch, each.shared) for each in workers)
     if unsaved:
@@ -57,31 +62,36 @@ def objection_to_switch(worker: WorkerModel, hooks: TaskHooks) -> Objection:
     return Objection()
 
 
-def changes_of(worker: WorkerModel, hooks: TaskHooks) -> Changes:
+def changes_of(worker: WorkerModel, hooks: TaskHooks, attributes: SavedAttributes) -> Changes:
     ctx = worker.ctx
     changed = hooks.lost_state.changes()
     digests = {path: digest for path, digest in changed.items() if not path.endswith(f".{LAZY_HOOKS_FLAG}")}
-    own = declared_paths(worker, hooks, digests) | set(hooks.settings.changes() if hooks.settings else ())
+    declared = declared_paths(worker, hooks, digests)
     shared: set[str] = set()
     for name, module in worker.model.named_modules(prefix="model"):
         shared.update(f"{name}.{key}" for key, value in vars(module).items() if is_config(value))
 
-    changes = Changes(ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world), own={}, shared={}, unsaved=[])
-    if worker.attributes is not None:
-        attributes = worker.attributes.attributes
-        shared.update(place.path for place in attributes.places())
-        shared.update(path for path in digests if path.endswith(".requires_grad"))
-        if not hooks.has_state:
-            _, changes.unsaved = attributes.state()
+    # Of a task with a state_dict, checkpoints hold only some attributes.
+    task_keys = attributes.task_keys()
+    own = {place.path for place in attributes.tracker.places() if task_keys is None or not is_of_task(place.path)}
+    own.update(f"self.{key}" for key in task_keys or ())
+    own.update(path for path in digests if path.endswith(".requires_grad"))
+    _, unsavable = attributes.tracker.state(task_keys)
 
+    local_batch = ctx.pattern.workload.local_batch_of(ctx.rank, ctx.world)
+    changes = Changes(local_batch, own={}, shared={}, unsaved=unsavable, hooks=list(attributes.registered.changes()))
     for path, digest in digests.items():
-        if path in own:
+        if path in declared or not own.isdisjoint(enclosing_paths(path)):
             changes.own[path] = digest
         elif not shared.isdisjoint(enclosing_paths(path)):
             changes.shared[path] = digest
         else:
             changes.unsaved.append(path)
     return changes
+
+
+def is_of_task(path: str) -> bool:
+    return path.startswith("self.")
 
 
 def declared_paths(worker: WorkerModel, hooks: TaskHooks, digests: Mapping[str, str]) -> set[str]:

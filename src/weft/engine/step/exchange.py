@@ -11,7 +11,6 @@ import torch
 from torch import Tensor, nn
 
 from weft.comm.link import Link, SoloLink
-from weft.engine.attributes.saved_attributes import ATTRIBUTES, SavedAttributes
 from weft.engine.context import Context, Resume, StepReport
 from weft.engine.feed.host_counts import has_own_count
 from weft.engine.gradients.collected_gradients import dense
@@ -72,7 +71,6 @@ class WorkerModel:
         self.ctx = ctx
         self.link = ctx.link
         self.seed = ctx.config.seed
-        self.attributes: SavedAttributes | None = None
         self.step = 0
         self.averaged_over = ctx.pattern.workload.num_local_batches(ctx.world)  # the number of averaged local batches
         self.total_examples = 0.0  # the total number of examples in those batches in this step, as far as it is known
@@ -129,8 +127,11 @@ class WorkerModel:
 
     def own_state(self) -> dict[str, Any]:
         """Return the state that differs between workers that step their optimizers independently."""
-        attributes = self.attributes.state() if self.attributes is not None else None
-        return {"optimizer": self.optimizer_state(), ATTRIBUTES: attributes}
+        return {"optimizer": self.optimizer_state()}
+
+    def evaluating(self) -> AbstractContextManager[Any]:
+        """Return the context for an evaluation, whose changes to the model are no part of training."""
+        return nullcontext()
 
     def showing_update(self) -> AbstractContextManager[Any]:
         """Return the context in which ``after_update`` finds gradients and optimizer state as in a plain loop.

@@ -16,6 +16,7 @@ from typing import Any
 
 from weft.comm.link import WORLD
 from weft.config import COMMON_PART, part_of
+from weft.engine.attributes.worker_attributes import DIFFERING
 from weft.engine.checks.witness import recording_witness, verify_witness
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.optimizers.metric_schedule import step_on_scores
@@ -124,6 +125,8 @@ def train_step(ctx: Context, replica: Replica, exchange: Exchange, report: StepR
     del update  # free these gradients before anything else is allocated
     exchange.after_step(replica.step)
     replica.hooks.after_update()
+    if replica.local_weight:  # otherwise, this worker may not have called the loss
+        replica.attributes.verify_hooks()
 
 
 def has_ended(ctx: Context, replica: Replica) -> bool:
@@ -138,6 +141,7 @@ class SafePoints:
         self.replica = replica
         self.exchange = exchange
         self.step_schedule = partial(step_on_scores, replica.schedule)
+        self.object_to_switch = partial(objection_to_switch, replica, replica.hooks, replica.attributes)
 
     def is_due_at_start(self) -> bool:
         """Return True if the run has resumed at a step whose evaluation or pause may not have happened yet."""
@@ -148,24 +152,34 @@ class SafePoints:
     def make(self, report: StepReport, ended: bool) -> SafePoint:
         replica = self.replica
         exchange = self.exchange
-        return SafePoint(
+
+        def parts() -> dict[str, Any]:
+            own, have_workers_attributes = self.checkpoint_parts()
+            point.joint |= have_workers_attributes
+            return own
+
+        point = SafePoint(
             version=replica.step,
             stop=exchange.stop,
             snapshot=exchange.snapshot,
-            switch=partial(objection_to_switch, replica, replica.hooks) if exchange.switch else None,
+            switch=self.object_to_switch if exchange.switch else None,
             ended=ended,
             why_ended=replica.why_ended,
             report=report,
-            parts=self.checkpoint_parts,
+            parts=parts,
             joint=replica.saves_slices or bool(exchange.writers) or replica.hooks.saves_per_worker,
             meta=replica.meta,
             evaluate=self.evaluate,
             scored=self.step_schedule,
             witness=self.witness,
         )
+        return point
 
-    def checkpoint_parts(self) -> dict[str, Any]:
-        """Return the parts of a checkpoint that this rank writes, by name. All ranks must call this together."""
+    def checkpoint_parts(self) -> tuple[dict[str, Any], bool]:
+        """Return this rank's parts of a checkpoint, and whether the ranks differ in their attributes.
+
+        All ranks must call this together.
+        """
         replica = self.replica
         exchange = self.exchange
         exchange.flush()
@@ -174,12 +188,13 @@ class SafePoints:
 
         common = replica.state() | {"exchange": exchange.state()}
         parts: dict[str, Any] = {SLICES: slices_in(common)} if replica.saves_slices else {}
-        parts |= replica.hooks.parts(common)
+        for name, part in (*replica.hooks.parts(common).items(), *replica.attributes.parts(common).items()):
+            parts[name] = parts.get(name, {}) | part
         if self.ctx.rank in exchange.writers:
             parts[part_of(self.ctx.rank)] = exchange.own_state()
         if replica.saves_common_state:
             parts[COMMON_PART] = common | parts.get(COMMON_PART, {})
-        return parts
+        return parts, bool(common.get(DIFFERING))
 
     def evaluate(self) -> dict[str, float]:
         self.exchange.flush()

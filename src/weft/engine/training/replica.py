@@ -13,8 +13,6 @@ from torch import Tensor, nn
 from torch.utils._pytree import tree_leaves
 
 from weft.data.seeding import key_int
-from weft.engine.attributes.attribute_state import AttributeState
-from weft.engine.attributes.saved_attributes import SavedAttributes
 from weft.engine.checks.division_recheck import DivisionRecheck
 from weft.engine.checks.grouped_recheck import recheck_grouping
 from weft.engine.checks.recheck_passes import RecheckPasses
@@ -37,6 +35,7 @@ from weft.engine.optimizers.epoch_schedule import enter_epoch, scheduler_of
 from weft.engine.optimizers.metric_schedule import make_schedule
 from weft.engine.optimizers.optimizer_state import optimizer_state_by_name
 from weft.engine.state.model_state import ModelState, first_names
+from weft.engine.state.saved_attributes import SavedAttributes
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.state.training_state import TrainingState
 from weft.engine.step.exchange import WorkerModel
@@ -76,6 +75,7 @@ class Replica(WorkerModel):
         passes: Runs the forward and backward passes.
         validation: Computes the validation metrics.
         hooks: Calls the task's ``after_update``, ``state_dict`` and ``load_state_dict``.
+        attributes: Tracks the plain attributes and the hooks that training changes.
         training_state: Saves and restores all of the above.
     """
 
@@ -160,11 +160,7 @@ class Replica(WorkerModel):
         elif ctx.facts.loading.is_batch_random and is_division_fitted(ctx.config):
             data_class = SlicedTrainingData
         self.data = data_class(self, training_set, relabel, accumulate, self.computes_jointly or is_joint)
-        if ctx.pattern.capabilities.saves_attributes:  # after train_sampler, which may set attributes
-            attributes = AttributeState(
-                task, self.model, self.optimizer, scheduler_of(self.schedule), self.hooks.has_state
-            )
-            self.attributes = SavedAttributes(ctx, attributes)
+        self.attributes = SavedAttributes(self, self.hooks, scheduler_of(self.schedule))  # after train_sampler
         self.validation = self._make_validation(validation_set, precision)
         self.datasets = DatasetState.of(task, self.data.dataset, self.validation.dataset)
         self._recheck_passes = RecheckPasses(self.passes, self.data, self.datasets)
@@ -175,6 +171,7 @@ class Replica(WorkerModel):
             schedule=self.schedule,
             chain=self.chain,
             hooks=self.hooks,
+            attributes=self.attributes,
             data=self.data,
             datasets=self.datasets,
         )
@@ -343,6 +340,9 @@ class Replica(WorkerModel):
     def rebalance(self, seconds: Sequence[float]) -> None:
         if self.total_examples >= self.ctx.config.batch:  # a short batch's times are not comparable
             self.report.balance = self.data.rebalance(seconds)
+
+    def evaluating(self) -> AbstractContextManager[Any]:
+        return self.attributes.registered.ignoring()
 
     # What after_update sees
 

@@ -133,7 +133,6 @@ class AllReduce(Pattern):
         step_may_write=("task", "model", "frozen"),
         supports_optimizer_modes=True,
         step_may_read=("calls",),
-        saves_attributes=True,
         plans_from_shapes=True,
         # PowerSGD is last, because the high ranks early in its long warm-up cost more than their average suggests.
         auto_codecs=("bf16", "int8", "topk:0.01", "powersgd:4"),

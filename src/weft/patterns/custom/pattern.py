@@ -62,7 +62,6 @@ class CustomPattern(Pattern):
     capabilities: ClassVar[Capabilities] = Capabilities(
         step_may_write=("model",),
         step_may_read=("calls", "loss"),
-        saves_attributes=True,
     )
 
     def __init_subclass__(cls, **kwargs: Any) -> None:

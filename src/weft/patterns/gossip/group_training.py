@@ -146,6 +146,7 @@ class GroupTraining:
         if not grouping.saves_jointly:
             mixing.writers = ()
             peer.hooks.saves_per_worker = False
+            peer.attributes.saves_per_worker = False
 
         # Average the models. The last one is not averaged again, because that would round it.
         if is_last:

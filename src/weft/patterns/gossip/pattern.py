@@ -106,7 +106,6 @@ class Gossip(Pattern):
         compresses="messages",
         step_may_write=("model",),
         step_may_read=("calls", "loss"),
-        saves_attributes=True,
         has_peer_collectives=True,
         supports_robust_aggregation=True,
         is_elastic=True,

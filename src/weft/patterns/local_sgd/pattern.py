@@ -82,7 +82,6 @@ class LocalSGD(LocalSGDOptions):
         compresses="sums",
         step_may_write=("model",),
         step_may_read=("calls", "loss"),
-        saves_attributes=True,
         auto_codecs=("bf16", "int8"),
         groups_by_length=True,
         supports_complex=True,

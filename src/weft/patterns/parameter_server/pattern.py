@@ -409,6 +409,9 @@ class ParameterServerWorkload(Workload[ParameterServer]):
     def num_local_batches(self, workers: int) -> int:
         return self.pattern.num_shares or workers
 
+    def divides_optimizer(self, workers: int) -> bool:
+        return self.pattern.servers > 1
+
     @property
     def trains_one_model(self) -> bool:
         return not self.pattern.runs_ahead
@@ -429,6 +432,12 @@ class ParameterServerRecovery(Recovery[ParameterServer]):
         return not self.pattern.runs_ahead
 
     replays_bad_steps = is_reproducible
+
+    def needs_every_worker(self, facts: Facts, config: Config) -> bool:
+        """A loss that counts its calls must get one per step on each worker, as long as the run can restart."""
+        may_restart = bool(config.restarts) or (config.restarts is None and not config.faults)
+        is_fixed = self.is_reproducible and not config.max_workers and config.cluster != "inprocess"
+        return facts.findings.has_stateful_loss and may_restart and is_fixed
 
     def num_writers(self, facts: Facts) -> int:
         return self.pattern.servers if facts.model.build.sliced_tables else 1

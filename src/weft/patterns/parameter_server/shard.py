@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from weft.comm.send_buffers import Bytes, SendBufferPool
 from weft.config import COMMON_PART
 from weft.engine.attributes.extra_state import tensors_of
+from weft.engine.attributes.worker_attributes import ATTRIBUTES
 from weft.engine.checks.restored_state import verify_optimizer, verify_weights
 from weft.engine.context import Context
 from weft.engine.facts import Facts
@@ -31,6 +32,7 @@ from weft.engine.state.model_state import first_names, load_weights, retie_weigh
 from weft.engine.step.exchange import needs_exact_weights, trainable
 from weft.engine.task_setup import call_data, seed_model
 from weft.errors import Incompatible
+from weft.patterns.parameter_server.optimizer_attributes import OptimizerAttributes
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.parameter_server.pushed_gradient import PushedGradient
 from weft.patterns.parameter_server.sharding import Piece
@@ -196,6 +198,11 @@ class ShardStore:
         self.memory = self.buffers.take()
         self.values, self.running = layout.views(self.memory)
         self._take_pieces(full_model, state)
+        shard = repr(self.part) if self.part else ""
+        self.attributes = OptimizerAttributes(self.optimizer, self.schedule, self.stepped, shard)
+        self._verifier = full_model.verifier
+        if full_model.resume is not None:
+            self.attributes.load(full_model.resume.parts[COMMON_PART].get(ATTRIBUTES) or {}, self._verifier)
         self.versions: dict[int, Bytes] = {}  # versions that were read; the newest is ``memory`` itself
         self.ahead: tuple[int, Bytes] | None = None  # the base version and the values predicted from it
         self.set_gradient(layout.memory(), frozenset(), [])
@@ -458,6 +465,7 @@ class ShardStore:
             "running": {fact.name: v for fact, v in zip(self.layout.running, self.running, strict=True)},
             "optimizer": optimizer_state_by_name(self.optimizer, self.stepped),
             "schedule": self.schedule.state_dict() if self.schedule is not None else None,
+            ATTRIBUTES: self.attributes.state(),
         }
 
     @torch.no_grad()
@@ -470,6 +478,7 @@ class ShardStore:
         load_optimizer_state_by_name(self.optimizer, self.stepped, state["optimizer"])
         if self.schedule is not None:
             self.schedule.load_state_dict(state["schedule"])
+        self.attributes.load(state[ATTRIBUTES], self._verifier)
         self.version = version
         self.versions.clear()
         self.ahead = None
@@ -509,6 +518,7 @@ def merge_shard_states(
         "model": retie_weights(dict(full_model.model.state_dict()) | references, full_model.first_names),
         "optimizer": {"state": {name: states[name] for name in order}, "param_groups": groups},
         "schedule": parts[0]["schedule"],
+        ATTRIBUTES: {root: entries for part in reversed(parts) for root, entries in part[ATTRIBUTES].items()},
     }
 
 

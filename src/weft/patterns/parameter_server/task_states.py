@@ -1,4 +1,4 @@
-"""The workers' declared task states, which the coordinator collects for a checkpoint."""
+"""The workers' task states and attributes, which the coordinator collects for a checkpoint."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ import safetensors.torch
 
 from weft.config import COMMON_PART
 from weft.engine.attributes.lost_state import DIGESTS
+from weft.engine.attributes.worker_attributes import ATTRIBUTES, DIFFERING, differences, digests_of
 from weft.engine.context import Context
 from weft.engine.facts import ModelFacts
 from weft.engine.state.task_hooks import OWNERS, TASK_STATE, digest_of, owners_of, state_part
@@ -31,10 +32,10 @@ def pack_state(ctx: Context, entry: Any) -> bytes:
     limit = max_state_bytes(ctx.facts.model)
     if len(packed) <= limit:
         return packed
-    text = f"The task's state_dict exceeds the {limit:,} bytes that a server accepts, so a resumed run resets it."
+    text = f"The task's state exceeds the {limit:,} bytes that a server accepts, so a resumed run resets it."
     warning = f"{text} Make it smaller, or use --pattern allreduce."
     ctx.emit("warning", text=with_page(warning, "parameter_server"), once=True)
-    return pack_state(ctx, None)
+    return pack_state(ctx, {TASK_STATE: {}, ATTRIBUTES: {}})
 
 
 class TaskStates:
@@ -65,14 +66,27 @@ class TaskStates:
         except Exception as error:
             raise CommError(f"Worker {peer} sent a task state that cannot be decoded: {error}", (peer,)) from error
 
+    @property
+    def has_attributes(self) -> bool:
+        return any(part[ATTRIBUTES] for part in self.received.values())
+
     def add_to(self, parts: dict[str, Any], workers: int) -> None:
-        """Complete a checkpoint. A worker that is gone gets the state of the first one that is not."""
+        """Complete a checkpoint. A worker that has not answered gets the state of the first one that has."""
         first = self.received[min(self.received)]
-        if isinstance(first, dict) and DIGESTS in first:
-            parts[COMMON_PART][DIGESTS] = first.pop(DIGESTS)
-        entries = [self.received.get(rank, first) for rank in range(workers)]
-        owners = owners_of(list(map(digest_of, entries)))
-        for owner in set(owners):
-            parts.setdefault(state_part(owner), {})[TASK_STATE] = entries[owner]
-        parts[COMMON_PART][OWNERS] = owners
+        states = [self.received.get(rank, first) for rank in range(workers)]
+        common = parts[COMMON_PART]
+        if DIGESTS in first:
+            common[DIGESTS] = first[DIGESTS]
+
+        common[OWNERS] = owners_of([digest_of(each[TASK_STATE]) for each in states])
+        for owner in set(common[OWNERS]):
+            parts.setdefault(state_part(owner), {})[TASK_STATE] = states[owner][TASK_STATE]
+
+        common[ATTRIBUTES] |= first[ATTRIBUTES]  # the servers have added those of the optimizer
+        common[DIFFERING] = []
+        digests = digests_of(first[ATTRIBUTES])
+        for rank, each in enumerate(states):
+            if own := differences(each[ATTRIBUTES], digests):
+                parts.setdefault(state_part(rank), {})[ATTRIBUTES] = own
+                common[DIFFERING].append(rank)
         self.begin(None)

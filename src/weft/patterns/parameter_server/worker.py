@@ -9,15 +9,17 @@ import math
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 
 from weft.codecs.spec import NONE
 from weft.engine.attributes.lost_state import DIGESTS
+from weft.engine.attributes.worker_attributes import ATTRIBUTES
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.gradients.flat_buffers import movable
 from weft.engine.model.self_assignments import SET_DATA
+from weft.engine.state.task_hooks import TASK_STATE
 from weft.engine.step.memory_meter import MemoryMeter
 from weft.engine.update import Dense, Update
 from weft.errors import TaskError
@@ -281,11 +283,15 @@ class OrderHandler:
     def send_task_state(self, order: m.StateOrder) -> None:
         """Send the task's state after ``order.version`` updates to the coordinator."""
         connection = self.connection
-        self._pull_parameters(order)
-        entry = self.replica.hooks.state()
-        if self.ctx.rank == 0:
-            entry[DIGESTS] = self.replica.hooks.lost_state.record()
-        state = pack_state(self.ctx, entry)
+        replica = self.replica
+        if self.ctx.facts.task.saves_state:
+            self._pull_parameters(order)
+        else:
+            replica.catch_up(order.version)
+        part: dict[str, Any] = {TASK_STATE: replica.hooks.state(), ATTRIBUTES: replica.attributes.state()}
+        if self.ctx.rank == 0 and (self.ctx.facts.task.saves_state or part[ATTRIBUTES]):
+            part[DIGESTS] = replica.hooks.lost_state.record()
+        state = pack_state(self.ctx, part)
         reply = m.TaskState(connection.epoch, order.version, len(state))
         connection.send(connection.view.lead, reply, [memoryview(state)])
 

@@ -156,6 +156,7 @@ class WorkerReplica(Replica):
             self.step = ctx.resume.step
             self.epoch = ctx.resume.meta["sampler"]["epoch"]
             self.publish_progress()
+            self.attributes.load(ctx.resume)
             self.hooks.load(ctx.resume)
             if ctx.rank == 0 and ctx.resume.is_stored:
                 self.hooks.lost_state.verify(ctx.resume)
@@ -168,6 +169,8 @@ class WorkerReplica(Replica):
             self.step = self._updates
             self.publish_progress()
             self.hooks.after_update()
+            if self.local_weight:  # this worker has also called the loss
+                self.attributes.verify_hooks()
 
     def _applied_gradient(self, name: str) -> Tensor | None:
         warn_of_gradient(self.ctx, "only the servers have the gradient of an update")

@@ -38,7 +38,10 @@ from weft.storage.bucket import Location
 from weft.storage.stores import Store
 
 #: The keys of a part whose size grows with the model.
-LARGE_STATE = ("model", "optimizer", "optimizers", "exchange", "local", "compress", "task_state", "evaluated")
+LARGE_STATE = (
+    *("model", "optimizer", "optimizers", "exchange", "local", "compress", "evaluated"),
+    *("task_state", "attributes"),
+)
 
 
 @dataclass(frozen=True)

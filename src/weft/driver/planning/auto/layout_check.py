@@ -16,7 +16,6 @@ from weft.driver.planning.fitting.fitter import CERTAIN_SHORTAGE, Fitter
 from weft.driver.planning.fitting.situation import Fit, why_host_is_full
 from weft.errors import ConfigError, DataError, MemberFailed, TaskError
 from weft.job.layouts import OFFLOADED, Layout
-from weft.patterns.registry import pattern_of
 from weft.report.exporters import SilentObserver
 from weft.resilience.failure_policy import Failure
 from weft.utils.manual_pages import first_sentences
@@ -63,12 +62,6 @@ class LayoutChecker:
         self.checkpoint = checkpoint
         self._links: dict[tuple[int, ...], MeasureResults] = {}  # by the idle hosts
         self._is_first = True
-
-    def why_unable_to_resume(self, config: Config) -> str:
-        saves_attributes = pattern_of(config).capabilities.saves_attributes
-        if self.checkpoint and self.checkpoint.has_attributes and not saves_attributes:
-            return "It would reset the attributes of the task or the model that training has changed."
-        return ""
 
     def check(self, layout: Layout, config: Config, reference: Choices | None, blames_task: bool = False) -> Checked:
         """Run the preflight of ``layout``, and compare its findings with those of ``reference``.

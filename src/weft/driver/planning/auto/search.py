@@ -122,8 +122,7 @@ class Search:
             config = in_layout(self.config, layout, self.hosts, speeds)
         except ConfigError as error:
             return Candidate(layout, self.config, first_sentences(error.message, 1))
-        failure = self.config.auto.failed.get(layout.name, "")
-        return Candidate(layout, config, self.checker.why_unable_to_resume(config) or failure)
+        return Candidate(layout, config, self.config.auto.failed.get(layout.name, ""))
 
     @property
     def forecasts(self) -> dict[str, Forecast]:

@@ -49,8 +49,6 @@ def best_target(
 def check_layout(option: Option, step_s_now: float, replanning: Replanning, checker: LayoutChecker) -> Target | str:
     """Return the layout with the step time that its own preflight predicts, or why it is dropped."""
     layout, config = replanning.layouts[option.name]
-    if reason := checker.why_unable_to_resume(config):
-        return reason
     choices, reason, fit, *_ = checker.check(layout, config, replanning.current)
     if choices is None or reason or choices.shortage:
         return reason or "Its memory may run out."

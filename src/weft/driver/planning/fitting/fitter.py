@@ -192,9 +192,6 @@ class Fitter:
         facts = resolved.facts
         if "divide" in remedies and (situation.why_coupled(facts) or not facts.findings.is_divisible):
             return {"divide": situation.why_coupled(facts) or situation.why_unverified(facts.findings)}
-        if resolved.config.pattern != first.config.pattern and checkpoint and checkpoint.has_attributes:
-            remedy: Remedy = "shard" if "shard" in remedies else "offload"
-            return {remedy: "It would reset the attributes of the task or the model that training has changed."}
         if checkpoint:
             workers = resolved.config.workers
             for state in dropped_state(pattern_of(first.config), workers, resolved.pattern, workers):

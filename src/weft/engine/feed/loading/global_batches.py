@@ -272,10 +272,11 @@ class GlobalBatches:
                 "from self.progress, or let __iter__ return iter() of a list, which checkpoints hold.",
             )
         elif changed:
-            ctx.verifier.mismatch(
+            ctx.verifier.lost(
                 Check.NEXT_EXAMPLES,
                 f"The sampler of {name} has other values in {abbreviate_names(changed)} than when step "
                 f"{self.source.step} was saved, {MAY_DIFFER}. Save what training changes in the task's state_dict().",
+                is_confirmed=self.source.is_from_torch,  # an attribute of another sampler may be a cache
             )
         elif self.source.is_from_torch:
             ctx.verifier.passed(Check.NEXT_EXAMPLES)

@@ -62,6 +62,7 @@ class Source:
         is_unrepeatable: Whether each copy of the stream yields other examples.
         is_changed: Whether the user has changed the task since the checkpoint.
         renew: Returns a copy of the stream that has never been read, or None if it would be cut off from the task.
+        is_independent: Returns True if the stream shares nothing with the task that training may change.
         remember: Returns a function that undoes what the stream writes to the task from then on.
     """
 
@@ -73,6 +74,7 @@ class Source:
     is_unrepeatable: bool = False
     is_changed: bool = False
     renew: Callable[[], Any] | None = None
+    is_independent: Callable[[], bool] = lambda: False
     remember: Callable[[], Callable[[], None]] | None = None
 
     def rewind(self) -> bool:

@@ -196,11 +196,14 @@ class StreamReader:
         elif self.source.is_changed:
             verifier.skipped(check, "The stream yields other examples, but the task was changed too.")
         else:
-            verifier.mismatch(
+            may_differ = self.source.is_unrepeatable or "live_data" in ctx.facts.task.declarations
+            verifier.lost(
                 check,
                 "The training stream yields other examples than before it was restored, so the result may differ from "
                 "an undisturbed run. If it shares state with the task, as a curriculum does, give it a state_dict that "
-                "includes that state. If it is not a live source, seed it, as in shuffle(seed=0), and sort its files.",
+                "includes that state. Otherwise seed it, as in shuffle(seed=0), and sort its files. For a live source, "
+                "set live_data = True on the task.",
+                is_confirmed=not may_differ and self.source.is_independent(),  # a replay cannot follow a curriculum
             )
 
     def _key(self) -> tuple[int, int, int]:

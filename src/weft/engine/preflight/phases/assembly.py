@@ -159,11 +159,14 @@ def findings_of(
 ) -> Findings:
     probes = division.probes
     unsaved = [trial.step.unsaved, training.unsaved_by_hook, trial.loading.unsaved, iterator_warning(trial.task)]
+    unsaved.append(training.restart.note)
     fallback = fallback_warning(trial.config, DeviceChoice(workspace.worker_device, workspace.why_device))
     return Findings(
         warnings=[*filter(None, [fallback]), *training.warnings, *division.warnings],
         about_data=[*trial.batches.data.notes, *probes.notes, *validation_notes(trial.config, division)],
         unsaved=" ".join(filter(None, dict.fromkeys(unsaved))),
+        draws_unsaved=training.restart.draws_unsaved,
+        has_stateful_loss=training.restart.has_stateful_loss,
         unchecked=dict(probes.unchecked or {}),
         is_divisible=probes.is_divisible,
         division=probes.division,

@@ -26,6 +26,7 @@ from weft.engine.preflight.phases.setup import Setup, Workspace
 from weft.engine.preflight.probes.batch_norm import SINGLE_EXAMPLE_ERROR, min_batch_size
 from weft.engine.preflight.probes.global_batch import GatherCalls, check_gather
 from weft.engine.preflight.probes.grouping import GroupingProbe
+from weft.engine.preflight.probes.restart_state import RestartFindings, RestartProbe
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.step_cost import LIGHT_BYTES
 from weft.engine.preflight.task_hooks import try_after_update
@@ -60,6 +61,7 @@ class TrainingFindings(NamedTuple):
     config_changes: dict[str, Any]
     recomputed_bytes: int  # for one micro-batch
     unsaved_by_hook: str  # a warning if ``after_update`` changes state that checkpoints omit
+    restart: RestartFindings
     warnings: list[str]  # about the data, the model and the hooks
 
 
@@ -103,6 +105,7 @@ def try_training(
     buffers = BufferWriteDetector(model, request.name)
     stepper = TrialOptimizer(optimizer, pattern.capabilities.splits_model, keeps_gradients="after_update" in hooks)
     threads = use_idle_cores(request, workspace, model, stepper)
+    restart = RestartProbe(task, model, optimizer, hooks)
     step = try_step(request, setup, plan, stepper, buffers)
     config_changes = {} if request.is_private else setup.model.configs.changes()
     findings = step.findings
@@ -119,6 +122,9 @@ def try_training(
     # Run what follows a step.
     with stepper.showing_update():
         unsaved_by_hook = try_after_update(task, model, optimizer, pattern, hooks)
+        restart_findings = restart.finish(step.batch, pattern.workload.divides_optimizer(request.config.workers))
+    if findings.loss_writes and pattern.capabilities.is_elastic:
+        restart_findings = restart_findings._replace(has_stateful_loss=restart.is_loss_stateful(step.batch))
     evaluation, gathers = try_evaluation(request, setup, batches, step)
     if not pattern.capabilities.workers_run_optimizer:
         check_without_optimizer(task, model, step.batch, setup.optimizer.earlier_attributes)
@@ -158,7 +164,7 @@ def try_training(
         written_buffers=written_buffers,
     )
     warnings = setup_warnings(tried, [*setup.model.warnings, *setup.data.hook_warnings], workspace.worker_device)
-    return tried, TrainingFindings(stepper, config_changes, recomputed, unsaved_by_hook, warnings)
+    return tried, TrainingFindings(stepper, config_changes, recomputed, unsaved_by_hook, restart_findings, warnings)
 
 
 def use_idle_cores(

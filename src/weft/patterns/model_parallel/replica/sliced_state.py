@@ -118,10 +118,14 @@ class SlicedState:
             merged.append(dict(group) | {"params": [name for name in self.trained if name in names]})
         return merged
 
-    def of_task_tensor(self, path: str, tensor: Tensor, per_replica: bool) -> Slice | Tensor:
-        """Return a sharded tensor of the task's state, which all stages hold."""
-        prefix = f"task-{self.position.place[DATA]}" if per_replica else "task"
-        stages = range(self.position.layout.pipeline)
+    def of_task_tensor(self, path: str, tensor: Tensor, per_replica: bool, per_stage: bool) -> Slice | Tensor:
+        """Return a sharded tensor of the task's state. All stages hold it, unless it is saved ``per_stage``."""
+        position = self.position
+        prefix = f"task-{position.place[DATA]}" if per_replica else "task"
+        stages: Sequence[int] = range(position.layout.pipeline)
+        if per_stage:
+            prefix += f".{position.pipeline_rank}"
+            stages = [position.pipeline_rank]
         return _slice_of(f"{prefix}{path}", tensor, self._replicas(tensor, stages, per_replica))
 
     def _replicas(self, tensor: Tensor, stages: Sequence[int], per_replica: bool = False) -> tuple[int, ...]:

@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 from torch.distributed.tensor import DTensor
-from torch.utils._pytree import KeyPath, keystr, tree_leaves_with_path, tree_map_with_path
+from torch.utils._pytree import KeyPath, keystr, tree_leaves, tree_leaves_with_path, tree_map_with_path
 
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.step.exchange import WorkerModel
@@ -36,7 +36,13 @@ class SplitTaskHooks(TaskHooks):
         with FullTensorSemantics(self.offloads), nested(axis.accessing_model() for axis in self.axes):
             yield
 
-    def saved_form(self) -> dict[str, Any]:
+    def declared_state(self) -> Any:
+        with FullTensorSemantics(self.offloads):
+            return super().declared_state()
+
+    def sliced(self, state: Any, owner: str = "") -> tuple[Any, dict[str, str]]:
+        if not any(isinstance(leaf, DTensor) for leaf in tree_leaves(state)):
+            return state, {}
         names = {layout_of(p): name for name, p in self._parameters().items()}
         sharded_like = {}
 
@@ -46,16 +52,14 @@ class SplitTaskHooks(TaskHooks):
             if layout_of(leaf) not in names:
                 return full_tensor(leaf)
             sharded_like[keystr(path)] = names[layout_of(leaf)]
-            return self.slices.of_task_tensor(keystr(path), leaf, self.per_replica)
+            return self.slices.of_task_tensor(owner + keystr(path), leaf, self.per_replica, per_stage=bool(owner))
 
-        with FullTensorSemantics(self.offloads):
-            state = self.hooks["state_dict"]()
-        return {"state": tree_map_with_path(save, state), "sharded_like": sharded_like}
+        return tree_map_with_path(save, state), sharded_like
 
-    def live_form(self, entry: Mapping[str, Any]) -> Any:
-        params = self._parameters()
-        likes = {path: params.get(name) for path, name in entry.get("sharded_like", {}).items()}
-        likes |= {keystr(path): leaf for path, leaf in tree_leaves_with_path(self.hooks["state_dict"]())}
+    def sharded(self, state: Any, sharded_like: Mapping[str, str], live: Any = None) -> Any:
+        params = self._parameters() if sharded_like else {}
+        likes = {path: params.get(name) for path, name in sharded_like.items()}
+        likes |= {keystr(path): leaf for path, leaf in tree_leaves_with_path(live)}
 
         def read(path: KeyPath, leaf: Any) -> Any:
             like = likes.get(keystr(path))
@@ -66,7 +70,7 @@ class SplitTaskHooks(TaskHooks):
             shard = torch.empty(sizes, dtype=leaf.dtype, device=device)
             return placed_like(leaf.read_into(shard, offsets), like)
 
-        return super().live_form({"state": tree_map_with_path(read, entry["state"])})
+        return super().sharded(tree_map_with_path(read, state), {})
 
     def _parameters(self) -> Mapping[str, Any]:
         return {**dict(self.worker.model.named_parameters()), **self.worker.params}

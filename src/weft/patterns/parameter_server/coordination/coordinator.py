@@ -60,6 +60,7 @@ class Coordinator:
         self.states: dict[int, dict[str, Any]] = {}  # by shard, for a checkpoint
         self.written: dict[int, m.TablesWritten] = {}  # by server, for a checkpoint
         self.task_states = TaskStates()
+        self.needs_every_worker = ctx.pattern.recovery.needs_every_worker(ctx.facts, ctx.config)
         self.stopping = False
         self.announced = server.version  # the last update that was reported
         self.description = describe(server.full_model.model)
@@ -217,6 +218,8 @@ class Coordinator:
         silent = self.endpoint.silent  # do not wait for unresponsive workers
         keep_own = self.presence.idle and not self.presence.is_open  # each worker computes its own local batch
         reachable = self.presence.awaited.intersection(self.endpoint.peers) - silent if keep_own else set()
+        if self.needs_every_worker:
+            reachable = set(range(self.ctx.world))
         for worker in [worker for worker in self.presence.idle if worker not in silent]:
             order = self.work_for(worker, reachable)
             if order is not None:
@@ -314,7 +317,8 @@ class Coordinator:
 
     def free(self, worker: int) -> None:
         """Reassign the worker's unfinished work."""
-        self.queue.lost(worker)
+        if not self.needs_every_worker:  # otherwise, the launcher restarts the run
+            self.queue.lost(worker)
         self.evaluation.free(worker)
         self.assign_work()
 
@@ -351,8 +355,7 @@ class Coordinator:
         while len(self.states) < len(server.layouts):
             self.serve_as_coordinator()
         parts = self.checkpoint.parts([self.states[shard] for shard in sorted(self.states)], server.version)
-        if self.ctx.facts.task.saves_state:
-            self.add_task_states(parts)
+        self.add_task_states(parts)
         if server.full_model.sliced:
             parts[DELEGATED] = self.write_tables
         return parts
@@ -376,6 +379,12 @@ class Coordinator:
         states = self.task_states
         states.begin(self.server.version)
         self.assign_work()
-        while not states.received or self.presence.workers - self.endpoint.silent - states.received.keys():
+        while not states.received:
+            self.serve_as_coordinator()
+
+        # Most tasks have no state, and their saves do not wait for a slow worker.
+        while self.ctx.facts.task.saves_state or states.has_attributes:
+            if not self.presence.workers - self.endpoint.silent - states.received.keys():
+                break
             self.serve_as_coordinator()
         states.add_to(parts, self.ctx.world)

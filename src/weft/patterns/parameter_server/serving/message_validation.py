@@ -50,7 +50,7 @@ class MessageValidator:
         self.shares = cast(ParameterServer, ctx.pattern).workload.num_local_batches(ctx.world)
         held = ctx.facts.model.param_bytes + ctx.facts.optimizer.state_bytes + ctx.facts.model.running_bytes
         self.most_state_bytes = 2 * held + (1 << 20)
-        self.max_task_bytes = max_state_bytes(ctx.facts.model) if ctx.facts.task.saves_state else 0
+        self.max_task_bytes = max_state_bytes(ctx.facts.model)
         totals = MetricTotals(ctx.task, ctx.facts.task.sums)
         self.metrics_bytes = totals.flat.nbytes
         self.max_collected_bytes = 2 * MAX_COLLECTED_BYTES if totals.collected else 0  # with room for the framing
