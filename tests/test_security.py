@@ -27,11 +27,11 @@ from weft.clusters.message_pipe import Closed, Pipe
 from weft.data import Shards
 from weft.errors import CheckpointError, ConfigError, DataError, RunFolderError, WeftError
 from weft.machine.child_processes import STOP_SIGNALS
-from weft.report.redaction import Redaction
 from weft.report.terminal import output_line
 from weft.resilience import checkpoint
 from weft.tools.comparison import folder as comparison_folder
 from weft.tools.tuning.storage import Storage
+from weft.utils.redaction import Redaction
 
 TASK = """
 from pathlib import Path
@@ -239,8 +239,7 @@ def test_text_without_secrets_is_not_redacted(text: str) -> None:
 
 
 def assert_no_password(output: str, folder: Path) -> None:
-    stores_options = ("config.json", "origin.json", "comparison.json", "study.journal")
-    files = [path for path in folder.rglob("*") if path.is_file() and path.name not in stores_options]
+    files = [path for path in folder.rglob("*") if path.is_file() and path.stat().st_mode & 0o044]
     assert "***" in output + "".join(path.read_text("latin-1") for path in files)
     for where, text in {"output": output, **{path: path.read_text("latin-1") for path in files}}.items():
         assert "ter2" not in text, where

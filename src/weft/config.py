@@ -8,6 +8,7 @@ import msgspec
 
 from weft.cost import LinkSpeed
 from weft.utils.arithmetic import ceil_div
+from weft.utils.redaction import remember_secrets, with_secrets_of
 from weft.utils.urls import is_url
 
 
@@ -28,7 +29,9 @@ class TaskRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     from_text: bool = False
 
     def with_options_of(self, other: TaskRef) -> TaskRef:
-        return msgspec.structs.replace(self, options=other.options, from_text=other.from_text)
+        """Take the options of a stored run. The secrets stay, because the stored ones may be missing or expired."""
+        options = with_secrets_of(other.options, self.options)
+        return msgspec.structs.replace(self, options=options, from_text=other.from_text)
 
 
 class PipelineKey(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -257,6 +260,11 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         Unpickling can run arbitrary code, so Weft never stores the pickle in a file or sends it over a network.
         """
         return msgspec.structs.replace(self, task=msgspec.structs.replace(self.task, pickled=b""))
+
+    def remember_secrets(self) -> None:
+        """Let this process keep the secrets in the options out of its errors, logs and checkpoints."""
+        remember_secrets(self.task.options)
+        remember_secrets(self.pattern_options, "pattern.")
 
     def steps_per_epoch(self, num_examples: int) -> int:
         """Return the number of global batches in an epoch, including a short last batch."""

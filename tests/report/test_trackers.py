@@ -28,7 +28,6 @@ from weft.driver.resume_request import tracking
 from weft.events import Event
 from weft.report.exporters import SilentObserver, exported
 from weft.report.history import History
-from weft.report.redaction import Redaction
 from weft.report.trackers import trackers_of, upload, upload_process
 from weft.report.trackers.scalars import ScalarRow
 from weft.scripts.request import ScriptRequest
@@ -38,6 +37,7 @@ from weft.storage.run_folder import PLAN, RunFolder
 from weft.testing import raise_error
 from weft.tools.comparison.folder import SAVED
 from weft.tools.tuning.storage import LOCKS
+from weft.utils.redaction import Redaction
 
 ALL = "wandb,mlflow,tensorboard"
 SECRET = "hf_not-to-be-seen"
@@ -221,7 +221,7 @@ def test_what_a_script_logs_is_shown_and_its_secrets_are_not(tmp_path: Path) -> 
         assert store.curves["val/top_1" if store is mlflow else "val/top@1"][-1] == (3, 0.375)
         assert store.curves["loss_aux" if store is mlflow else "loss/aux"][-1] == (3, 3)
     holders = {file.name for file in tmp_path.rglob("*") if file.is_file() and SECRET.encode() in file.read_bytes()}
-    assert holders == {"config.json", "events.jsonl"}
+    assert holders == {"secret-options.json", "events.jsonl"}
     assert "The run was stopped at step 3.<" in mlflow.report
     assert [f"logged{k}" in mlflow.report for k in range(4)] == [True, True, True, False]
     assert "0 steps" not in mlflow.report

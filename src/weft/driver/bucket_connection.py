@@ -29,6 +29,7 @@ from weft.storage.run_folder import (
     TOKEN_LOCK,
     RunFolder,
 )
+from weft.storage.secrets_file import SECRETS
 from weft.utils.background import in_background
 from weft.utils.manual_pages import with_page
 from weft.utils.shell_commands import weft_command
@@ -134,13 +135,13 @@ def _clear(folder: RunFolder, keep: int) -> None:
         assert folder.url is not None
         is_same_run = holds_run(folder.url) and RunFolder.open(str(folder.url)).origin().id == folder.origin().id
         if not is_same_run or delete_all(folder.checkpoints, Superseded(folder.stored_checkpoints, keep)):
-            aside = folder.set_aside(CHECKPOINTS, CONFIG, INITIAL, *STORED_ENTRIES)
+            aside = folder.set_aside(CHECKPOINTS, CONFIG, SECRETS, INITIAL, *STORED_ENTRIES)
             text = (
                 f"{folder.url} has changed since this machine last wrote to it, and lacks some of this machine's "
                 f"checkpoints. They are now in the run folder {aside}. Delete it if you do not need them."
             )
             logger.warning(with_page(text, "buckets"))
-    folder.remove(CONFIG, *STORED_ENTRIES)
+    folder.remove(CONFIG, SECRETS, *STORED_ENTRIES)
     folder.make()
 
 

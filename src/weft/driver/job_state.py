@@ -28,6 +28,7 @@ from weft.storage.bounded_json import decode_json
 from weft.storage.migrations import read_config
 from weft.storage.run_files import entry_of
 from weft.storage.run_folder import CHECKPOINTS, CONFIG, ORIGIN, RESULT, STORED_ENTRIES, RunFolder
+from weft.storage.secrets_file import SECRETS
 from weft.storage.stores import RemoteStore
 from weft.utils.background import in_parallel
 from weft.utils.formatting import format_bytes
@@ -143,7 +144,7 @@ def fetch_run(
 ) -> None:
     """Copy a checkpoint, the best one and the run's other files. The config and the result commit the copy."""
     if RunFolder.holds_run(folder.path) and folder.origin().id != source.run.origin.id:
-        aside = folder.set_aside(CONFIG, CHECKPOINTS, *STORED_ENTRIES)
+        aside = folder.set_aside(CONFIG, SECRETS, CHECKPOINTS, *STORED_ENTRIES)
         warn(f"The folder held another or a less advanced run of this job, which has moved to {str(aside)!r}.")
         folder.make()
 

@@ -59,10 +59,13 @@ from weft.patterns import registry
 from weft.report.exporters import Observer, exported
 from weft.storage.bucket_run import urls_of, working_folder
 from weft.storage.run_folder import DATA, ORIGIN, PLAN, RunFolder
+from weft.storage.secrets_file import require_secrets
 from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
+from weft.utils.redaction import with_secrets_of
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment
 from weft.utils.run_record import RunRecord
+from weft.utils.shell_commands import weft_command
 from weft.utils.start_timeline import mark_start, recording_start
 from weft.utils.status import show_status
 
@@ -159,7 +162,10 @@ def continue_restarted_job(
     machines = {name: getattr(config, name) for name in MACHINES} if folder.claims else {}
     task_ref = config.task.with_options_of(before.task)  # `weft resume` may have changed them
     accepts = before.accept_lost_state or config.accept_lost_state
-    config = msgspec.structs.replace(before, task=task_ref, faults=[], accept_lost_state=accepts, **machines)
+    pattern_options = with_secrets_of(before.pattern_options, config.pattern_options)
+    config = msgspec.structs.replace(
+        before, task=task_ref, pattern_options=pattern_options, faults=[], accept_lost_state=accepts, **machines
+    )
     if workers == 1 and before.workers > 1:
         config = msgspec.structs.replace(config, **MULTI_WORKER_DEFAULTS)
     config = with_available_workers(config, workers)
@@ -256,6 +262,8 @@ def continue_run(
 
     See ``plan_and_supervise`` for ``origin``, ``notes``, ``is_restart`` and ``needs_same_data``.
     """
+    require_secrets(config.task.options, config.pattern_options, weft_command("resume", folder.location))
+    config.remember_secrets()
     if environment.folder not in ("", here()) and not folder.path.is_absolute():
         folder = RunFolder.open(folder.path.resolve())
     notes = [*notes, *session.restore_environment(environment)]
@@ -291,6 +299,7 @@ def lead_or_follow(
     The other processes carry out the commands of the leading process until it is done. Every process then returns the
     result of ``lead``, which has the type ``kind``, or raises its error.
     """
+    config.remember_secrets()
     interrupts = interrupts or Interrupts()
     interrupts.once = bool(session.launch)
     try:

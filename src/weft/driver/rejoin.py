@@ -21,6 +21,7 @@ from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
 from weft.utils.manual_pages import with_page
+from weft.utils.redaction import without_secrets
 from weft.utils.shell_commands import weft_command
 
 if TYPE_CHECKING:
@@ -89,7 +90,7 @@ def rejoin(
 def changed_settings(before: Config, now: Config) -> list[str]:
     names = {*SETTING_NAMES, "pattern", "pattern_options", "cluster"}.difference(PEER_SETTINGS)
     changed = [name for name in sorted(names) if getattr(before, name) != getattr(now, name)]
-    if before.task.options != now.task.options:
+    if without_secrets(before.task.options) != without_secrets(now.task.options):
         changed.append("task_options")
     if now.faults:
         changed.append("faults")

@@ -16,6 +16,7 @@ from weft.job.fitted_settings import fitted_values
 from weft.patterns import registry
 from weft.utils.digests import hex_digest
 from weft.utils.library_versions import is_upgraded
+from weft.utils.redaction import differ
 from weft.utils.run_origin import Origin, RunContent, Sample, differing
 from weft.utils.run_record import OPTION, SCHEDULER
 
@@ -142,7 +143,8 @@ def without_random_parts(content: RunContent, again: RunContent) -> RunContent:
 
 def changed_values(then: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, str]:
     """Describe each changed value, by name. Keys that only one mapping has come from an upgrade, and are ignored."""
-    return {name: f"{name} {value} -> {now[name]}" for name, value in then.items() if now.get(name, value) != value}
+    changed = [name for name in then if name in now and differ(then[name], now[name])]
+    return {name: f"{name} {then[name]} -> {now[name]}" for name in changed}
 
 
 def _differences(then: RunContent, now: RunContent) -> dict[str, str]:

@@ -27,6 +27,7 @@ from weft.finished_run.tensor_files import write_safetensors
 from weft.resilience.checkpoint import Checkpoint, StoredTensor
 from weft.resilience.checkpoint.stored_tensor import bytes_of
 from weft.utils.dtype_names import dtype_name
+from weft.utils.known_secrets import hide_known
 
 SHARD_BYTES = 5 * 10**9
 BASE_FOLDER = "base"
@@ -278,4 +279,4 @@ def main_dtype(state: State) -> str:
 
 
 def write_json(path: Path, fields: Mapping[str, Any]) -> None:
-    path.write_text(json.dumps(fields, indent=2) + "\n")
+    path.write_text(json.dumps(hide_known(fields), indent=2) + "\n")

@@ -40,6 +40,7 @@ def task_state(run_dir: str | Path, *, step: int | None = None, best: bool = Fal
     if best and step is not None:
         raise ConfigError(f"best=True and step={step} both select the checkpoint to read. Use only one of them.")
     folder = RunFolder.open(run_dir)
+    folder.config().remember_secrets()  # the state may refer to them
     checkpoint, skipped = pick_checkpoint(folder, best_step(folder) if best else step)
     for reason in skipped:
         warnings.warn(f"Reading step {checkpoint.step}, because a newer checkpoint is damaged: {reason}", stacklevel=2)

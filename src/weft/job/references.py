@@ -11,6 +11,7 @@ from weft.config import TaskRef
 from weft.errors import ConfigError, TaskError, UnknownName, reject_urls
 from weft.job.task_pickling import pickled
 from weft.settings.options import CommandLineOptions
+from weft.utils.redaction import remember_attributes
 
 if TYPE_CHECKING:
     from weft.task import Task
@@ -31,6 +32,7 @@ def make_task_ref(task: Task | str, options: Mapping[str, Any]) -> TaskRef:
         from weft.job.task_loading import check_task
 
         check_task(task)
+        remember_attributes(task)
         return TaskRef(name=type(task).__name__, pickled=pickled(task))
 
     # A built-in task is found by its name.

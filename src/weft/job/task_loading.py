@@ -10,9 +10,11 @@ from weft.config import TaskRef
 from weft.errors import TaskError, UnknownName
 from weft.job.task_source import REQUIRED, source_of, task_names
 from weft.settings.options import CommandLineOptions, construct, convert, defaults_of
+from weft.storage.secrets_file import require_secrets
 from weft.task import Task
 from weft.user_code.importing import Importer, importing
 from weft.utils.python_versions import signature
+from weft.utils.redaction import remember_attributes, remember_secrets
 from weft.utils.shell_commands import weft_command
 
 TASK_IMPORTER = Importer("task", TaskError)
@@ -26,9 +28,12 @@ def load_task(ref: TaskRef, pinned: Mapping[str, Any] | None = None) -> Task:
         with importing():
             task = cloudpickle.loads(ref.pickled)
     else:
+        require_secrets(ref.options, {}, "weft resume RUN")
         cls = load_class(ref.target)
         task = construct(cls, _given_options(cls, ref, pinned or {}), f"task {ref.name!r}")
     check_task(task)
+    remember_attributes(task)
+    remember_secrets(ref.options)  # last, so that a checkpoint refers to an option instead of its attribute
     assert isinstance(task, Task)
     return task
 

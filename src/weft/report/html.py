@@ -27,7 +27,6 @@ from weft.report.page.resource_usage import resource_usage
 from weft.report.page.time_shares import time_shares
 from weft.report.page.timeline import Timeline
 from weft.report.page.traffic import traffic
-from weft.report.redaction import Redaction
 from weft.report.summary import throughput_of, verified_key
 from weft.report.templating import now, render_template
 from weft.report.totals import TRAIN_LOSS_STEPS
@@ -35,7 +34,8 @@ from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import EVENTS, PLAN, REPORT, RunFolder
 from weft.utils.formatting import format_bytes, format_seconds
-from weft.utils.safe_text import HIDDEN
+from weft.utils.redaction import Redaction
+from weft.utils.secret_names import HIDDEN
 from weft.utils.shell_commands import weft_command
 from weft.verification import describe_not_restored, describe_verified
 

@@ -14,9 +14,9 @@ from rich.live import Live
 from rich.segment import Segment
 
 from weft.plan import Plan
-from weft.report.redaction import Redaction
 from weft.report.safe_console import SafeConsole
 from weft.report.terminal import LiveView
+from weft.utils.redaction import Redaction
 
 WIDTH = 100
 HTML = (

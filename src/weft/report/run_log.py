@@ -24,6 +24,7 @@ from weft.report.totals import RunTotals
 from weft.report.worker_group import WorkerGroup
 from weft.report.worker_logs import WorkerLogs
 from weft.storage.run_folder import RunFolder
+from weft.utils.known_secrets import hide_known
 from weft.utils.manual_pages import with_page
 
 MAX_UNWRITTEN = 100_000
@@ -91,6 +92,8 @@ class RunLog:
         self.emit("finished", seconds=seconds, metrics=metrics, collapse=trend.collapse, rise=trend.rise)
 
     def on_event(self, event: Event) -> None:
+        if event.kind not in FREQUENT:  # those have only numbers
+            event = msgspec.structs.replace(event, values=hide_known(event.values))
         if event.kind == "warning":
             if event.values.get("once") and event.values["text"] in self._warnings:
                 return
@@ -190,6 +193,7 @@ class RunLog:
                 self._unwritten.popleft()
 
     def on_output(self, member: int, text: str) -> None:
+        text = hide_known(text)
         self._outputs.add(member, text)
         self._write_output()
         self.observer.on_output(member, text)

@@ -62,6 +62,7 @@ from weft.report.summary import MAX_WARNINGS, RESULT_KEYS, Summary, throughput_o
 from weft.report.totals import TRAIN_LOSS_STEPS
 from weft.report.widgets import SHARE_STYLES, CurvePlot, LabeledRows, ProgressBar, share_bar
 from weft.utils.formatting import format_bytes, format_seconds
+from weft.utils.known_secrets import hide_known
 from weft.utils.manual_pages import first_sentences
 from weft.utils.name_lists import counted
 from weft.utils.safe_text import sanitize
@@ -470,11 +471,11 @@ class LiveView:
 
 
 def output_line(member: int, line: str) -> Text:
-    """Prefix a line of output with its process number, and remove all control codes except colors.
+    """Prefix a line of output with its process number, and remove secrets and all control codes except colors.
 
     The launcher's output (``member`` is -1) gets no prefix.
     """
-    return Text.assemble((f"{member}| " if member >= 0 else "", "dim"), AnsiDecoder().decode_line(line))
+    return Text.assemble((f"{member}| " if member >= 0 else "", "dim"), AnsiDecoder().decode_line(hide_known(line)))
 
 
 def merged_output_line(line: MergedLine) -> Text:

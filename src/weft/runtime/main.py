@@ -43,7 +43,6 @@ from weft.machine.out_of_memory import phases_to
 from weft.machine.resource_limits import memory_left, memory_limits
 from weft.machine.resource_usage import Usage
 from weft.patterns import registry
-from weft.report.redaction import recorded_settings
 from weft.resilience import checkpoint
 from weft.resilience.resumable import resumable_manifest
 from weft.resilience.scoreboard import Scoreboard, Scores, criteria_of
@@ -64,6 +63,7 @@ from weft.task import Task
 from weft.task_support.members import guarding_after_update
 from weft.utils.dtype_names import dtype_name
 from weft.utils.library_versions import LIBRARIES, is_upgraded, library_versions
+from weft.utils.redaction import recorded_settings
 from weft.utils.run_record import plain_value
 from weft.utils.start_timeline import mark_start, sending_start
 from weft.utils.status import status_to
@@ -173,6 +173,7 @@ def pattern_of(config: Config) -> Pattern:
 
 def task_of(config: Config) -> Task:
     """Load the run's task, and tell it if its examples must stay private."""
+    config.remember_secrets()
     task = load_task(config.task, config.pinned_options)
     if pattern_of(config).workload.has_private_data:
         mark_private(task)

@@ -25,6 +25,7 @@ from weft.patterns import registry
 from weft.scripts.spec import DEADLINE_S, ScriptRequest
 from weft.settings.options import parse_assignments
 from weft.storage.run_folder import RunFolder
+from weft.utils.redaction import remember_secrets, without_secrets
 
 # Environment variables
 PATTERN = "WEFT_PATTERN"
@@ -81,10 +82,11 @@ def make_config(request: ScriptRequest, command: Sequence[str], workers: int) ->
             f"{', '.join(SUPPORTED_OPTIONS)}, or {WRITE_A_TASK}."
         )
     check_options(registry.build(name, request.options))
+    remember_secrets({"args": list(command[1:])})
     config = Config(
         task=TaskRef(
             name=Path(command[0]).stem.strip("-_") or SCRIPT,
-            options={"script": command[0], "args": shlex.join(command[1:])},
+            options={"script": command[0], "args": shlex.join(without_secrets(list(command[1:])))},
         ),
         pattern=name,
         pattern_options=registry.stored_options(registry.class_of(name), request.options),

@@ -22,7 +22,6 @@ from weft.machine.resource_limits import usable_cores
 from weft.plan import Plan
 from weft.report.bottleneck import RunSetup, diagnose
 from weft.report.exporters import Observer, SilentObserver, exported
-from weft.report.redaction import Redaction
 from weft.report.run_log import RunLog
 from weft.report.totals import RunTotals
 from weft.report.trackers.settings import given_options
@@ -31,6 +30,7 @@ from weft.scripts.spec import say
 from weft.storage.migrations import Traits, notices
 from weft.storage.run_folder import ORIGIN, PLAN, RESULT, RunFolder
 from weft.utils.manual_pages import with_page
+from weft.utils.redaction import Redaction
 from weft.utils.run_origin import Origin
 from weft.utils.run_record import CodeVersion, RunRecord
 

@@ -11,6 +11,7 @@ import msgspec
 
 from weft.errors import ConfigError, reject_urls
 from weft.machine.resource_limits import usable_cores
+from weft.utils.redaction import without_secrets
 from weft.utils.safe_text import sanitize
 from weft.utils.shell_commands import assignments, weft_command
 
@@ -133,7 +134,7 @@ class ScriptSpec(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if request.pattern not in (None, "allreduce"):
             words += ["--pattern", str(request.pattern)]
         words += [word for each in assignments(request.options) for word in ("-o", each)]
-        return weft_command("launch", *words, *self.command)
+        return weft_command("launch", *words, *without_secrets(self.command))
 
     @property
     def target(self) -> str:

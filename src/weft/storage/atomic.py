@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import BinaryIO
+
+
+class NotPrivate(OSError):
+    """The file system does not keep other users from reading a file."""
 
 
 def temporary_path(path: Path) -> Path:
@@ -11,11 +16,16 @@ def temporary_path(path: Path) -> Path:
     return path.parent / f".{path.name}.part"
 
 
-def write_atomically(path: Path, data: bytes, durable: bool = False) -> None:
-    """Write a file atomically. With ``durable``, the new content survives a power failure once this returns."""
+def write_atomically(path: Path, data: bytes, durable: bool = False, private: bool = False) -> None:
+    """Write a file atomically.
+
+    Args:
+        durable: Whether the new content must survive a power failure once this returns.
+        private: Whether only the owner may ever read it. Raises NotPrivate if the file system ignores that.
+    """
     partial = temporary_path(path)
     try:
-        with partial.open("wb") as file:
+        with _create_private(partial) if private else partial.open("wb") as file:
             file.write(data)
             if durable:
                 file.flush()
@@ -25,6 +35,15 @@ def write_atomically(path: Path, data: bytes, durable: bool = False) -> None:
             fsync_directory(path.parent)
     finally:
         partial.unlink(missing_ok=True)
+
+
+def _create_private(path: Path) -> BinaryIO:
+    path.unlink(missing_ok=True)  # an existing file would keep its mode and its readers
+    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    if os.fstat(fd).st_mode & 0o044:
+        os.close(fd)
+        raise NotPrivate
+    return open(fd, "wb")
 
 
 def fsync_directory(path: Path) -> None:

@@ -10,6 +10,7 @@ have had only one format, and no migration may touch them.
 
 from __future__ import annotations
 
+import ast
 import contextlib
 import re
 from collections.abc import Collection, Mapping
@@ -20,7 +21,10 @@ import msgspec
 
 from weft.config import MARKED, Config
 from weft.storage.bounded_json import decode_json
+from weft.utils.known_secrets import hide_known
+from weft.utils.redaction import without_secrets
 from weft.utils.run_origin import Origin
+from weft.utils.safe_text import hide_passwords
 
 #: Format 1 of config.json had a flag for each change of behavior, which was off or missing if the run began before
 #: that change. Each maps to its entry in ``Config.upgrades``, or to "" if a resume does not differ beyond rounding.
@@ -104,10 +108,24 @@ def _pipeline_key(sentence: str) -> dict[str, Any] | None:
 
 
 def read_origin(data: bytes) -> Origin:
-    """Decode an origin.json of any release, whose command may include the flags."""
+    """Decode an origin.json of any release, whose command may include the flags and secrets."""
     origin = decode_json(data, Origin)
     command = {name: value for name, value in origin.command.items() if name not in FLAGS}
+    for name in command.keys() & {"task options", "pattern_options", "arguments"}:
+        command[name] = _without_secrets(command[name])
+    if "arguments" in command:  # a positional one has no name that marks it
+        command["arguments"] = hide_known(command["arguments"])
     return msgspec.structs.replace(origin, command=command)
+
+
+def _without_secrets(text: str) -> str:
+    """Return the ``repr`` of some options as a command has it today."""
+    try:
+        options = ast.literal_eval(re.sub(r"PosixPath\(('[^']*')\)", r"\1", text))
+    except (SyntaxError, ValueError, TypeError, RecursionError, MemoryError):  # they include other objects
+        return hide_passwords(text)
+    hidden = without_secrets(options)
+    return text if hidden == options else repr(hidden)
 
 
 def upgrade_common_part(common: dict[str, Any], meta: Mapping[str, Any], own_part: Mapping[str, Any]) -> None:

@@ -10,7 +10,8 @@ import shutil
 import tempfile
 import time
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,9 @@ from weft.storage.bounded_json import TOO_DEEP, decode_json, is_too_deep
 from weft.storage.bucket import BucketPath, Location
 from weft.storage.bucket_claim import Claim, newest_claim
 from weft.storage.migrations import read_config, read_origin
+from weft.storage.secrets_file import SECRETS, restore_secrets, withhold_secrets
+from weft.utils.known_secrets import hide_known
+from weft.utils.redaction import as_plain
 from weft.utils.run_origin import Origin
 from weft.utils.shell_commands import weft_command
 from weft.utils.urls import is_url
@@ -70,7 +74,7 @@ STORED_ENTRIES = (
 )
 GROWING_ENTRIES = (EVENTS, LOGS, SPANS, TENSORBOARD)  # their files are only appended to
 LOCK_ATTEMPTS = 200
-RUN_FOLDER_ENTRIES = (*STORED_ENTRIES, LOCK, CHECKPOINTS, REPORT, EQUIVALENCE, LEDGER, INITIAL)
+RUN_FOLDER_ENTRIES = (*STORED_ENTRIES, SECRETS, LOCK, CHECKPOINTS, REPORT, EQUIVALENCE, LEDGER, INITIAL)
 
 
 def _closest_run(path: Path) -> Path | None:
@@ -101,12 +105,19 @@ def finished_steps(run: Location) -> set[int]:
         ) from error
 
 
+def _with_options(config: Config, change: Callable[[dict[str, Any]], dict[str, Any]]) -> Config:
+    """Apply ``change`` to the options that may be secrets."""
+    options = change({"task": config.task.options, "pattern": config.pattern_options})
+    task = msgspec.structs.replace(config.task, options=options["task"])
+    return msgspec.structs.replace(config, task=task, pattern_options=options["pattern"])
+
+
 class RunFolder:
     """The folder of one run.
 
     It contains config.json, plan.json, events.jsonl, result.json, checkpoints/ and logs/. origin.json records who
     started the run and where. A run on shards also has data.json with the shard indexes, and a run that hung has
-    hang.txt.
+    hang.txt. Options that are secrets are only in secret-options.json.
 
     Attributes:
         url: The bucket that stores the run, if any. ``path`` is then only a local copy, which may be incomplete.
@@ -222,11 +233,18 @@ class RunFolder:
         return aside
 
     def write(self, name: str, value: Any) -> None:
-        try:
+        if name == PLAN:  # it quotes options and the task's warnings
+            value = hide_known(as_plain(value))
+        with self._writing(name):
             text = msgspec.json.format(msgspec.json.encode(value, enc_hook=str), indent=2)  # NaN becomes null
             if is_too_deep(text):
                 raise RunFolderError(f"Cannot write {name}: {TOO_DEEP}. Use options that are less deeply nested.")
             write_atomically(self.path / name, text + b"\n")
+
+    @contextlib.contextmanager
+    def _writing(self, name: str) -> Iterator[None]:
+        try:
+            yield
         except OSError as error:
             raise RunFolderError(
                 f"Cannot write {name} in {str(self.path)!r}: {error.strerror}. Free disk space or choose another "
@@ -234,6 +252,8 @@ class RunFolder:
             ) from error
 
     def write_config(self, config: Config) -> None:
+        with self._writing(SECRETS):
+            config = _with_options(config, partial(withhold_secrets, self.path))
         self.write(CONFIG, config.without_pickle())
 
     def keep_finished(self, *steps: int) -> None:
@@ -241,12 +261,14 @@ class RunFolder:
         self.write(FINISHED, sorted(finished_steps(self.path).union(steps)))
 
     def config(self) -> Config:
+        """Return the run's settings. Secrets that this folder does not hold for this user are placeholders."""
         try:
-            return read_config((self.path / CONFIG).read_bytes()).without_pickle()
+            config = read_config((self.path / CONFIG).read_bytes()).without_pickle()
         except msgspec.MsgspecError as error:
             raise RunFolderError(
                 f"{str(self.location / CONFIG)!r} is damaged or was written by another Weft version: {error}"
             ) from error
+        return _with_options(config, partial(restore_secrets, self.path))
 
     def origin(self) -> Origin:
         """Return the run's recorded origin, or an empty one if the folder has no origin.json."""

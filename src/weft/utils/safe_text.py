@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
-from typing import Any
 
-HIDDEN = "***"
+from weft.utils.known_secrets import hide_known
+from weft.utils.secret_names import HIDDEN, is_secret
 
 # C0 and C1 control characters except tab and newline, and the overrides of the text direction.
 _CONTROL = re.compile("[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e\u2066-\u2069]")
 # A password may contain any character, so it extends to the last "@". Path normalization turns "://" into ":/".
 # The bounds keep the search linear in the length of the text.
 URL_PASSWORD = re.compile(r"(://?[^:/\s\[]*:)(\S{0,2048}|(?!\d)[^@\n]{0,128})(?=@)")
-_PASSWORD_NAME = re.compile(
-    r"passw|passphrase|secret|credential|(api|access)[_-]?key$|(\b|_)(pwd|pass)$"
-    r"|(?<!(pad|bos|eos|unk|sep|cls|ask)_)token$",  # a tokenizer's special tokens are not secret
-    re.IGNORECASE,
-)
 # The start of `name=value` or `'name': value`.
 _NAME = re.compile(r"""(?<![\w.-])([\w.-]+)(?:=|['"]: )""")
 _VALUE = re.compile(r"""'[^'\n]*'|"[^"\n]*"|\S+?(?=[&;]\w+=|['"),.:;`]{0,4}(?:\s|$))""")
@@ -29,12 +23,17 @@ def escape_controls(text: str) -> str:
 
 
 def hide_passwords(text: str) -> str:
-    """Hide the passwords of URLs in free text, and values that are assigned to names such as ``db_password``."""
-    text = URL_PASSWORD.sub(rf"\1{HIDDEN}", text)
+    """Hide known secrets in free text, the passwords of URLs, and values of names such as ``db_password``."""
+    return hide_assigned(URL_PASSWORD.sub(rf"\1{HIDDEN}", hide_known(text)))
+
+
+def hide_assigned(text: str) -> str:
     parts = []
     end = 0
     for name in _NAME.finditer(text):
-        if name.start() >= end and _PASSWORD_NAME.search(name[1]) and (value := _VALUE.match(text, name.end())):
+        # A name is tested first, because matching the values of all names would take quadratic time.
+        value = name.start() >= end and is_secret(name[1], HIDDEN) and _VALUE.match(text, name.end())
+        if value and is_secret(name[1], value[0].strip("'\"")):
             parts += [text[end : value.start()], HIDDEN]
             end = value.end()
     return "".join([*parts, text[end:]])
@@ -42,15 +41,7 @@ def hide_passwords(text: str) -> str:
 
 def hide_option(name: str, value: str) -> str:
     """Return an option's value with any passwords masked. If ``name`` suggests a secret, the whole value is masked."""
-    return HIDDEN if value and _PASSWORD_NAME.search(name) else hide_passwords(value)
-
-
-def hide_options(options: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of ``options`` with passwords masked. Values that contain no password are unchanged."""
-    shown = {name: hide_option(name, str(value)) for name, value in options.items()}
-    return {
-        name: value if value is None or shown[name] == str(value) else shown[name] for name, value in options.items()
-    }
+    return HIDDEN if is_secret(name, value) else hide_passwords(value)
 
 
 def sanitize(text: str) -> str:

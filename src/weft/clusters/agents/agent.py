@@ -26,6 +26,7 @@ from weft.errors import MemberFailed, WeftError
 from weft.machine.descriptors import require_open_files, wait_ready
 from weft.storage.run_folder import DATA, SPANS
 from weft.user_code.pinned_sources import read_pattern_sources, read_sources
+from weft.utils.redaction import Redaction
 from weft.utils.run_origin import ProcessEnvironment
 from weft.utils.safe_text import escape_controls
 
@@ -200,6 +201,8 @@ class RemoteAgent(Agent):
             return discard_copy(**args) if op == "discard" else None
         assert self.copy is not None
         if op == "settings":
+            if Redaction(args["origin"]["record"]["task_options"]).found:  # the code may have one as a default
+                (self.copy.folder.path / CODE).mkdir(0o700, exist_ok=True)
             task = self._task_on_disk(args["config"]["task"], args["sources"], self.copy.folder.path)
             pattern = self._on_disk(args["config"]["pattern"], args["sources"], self.copy.folder.path)
             return self.copy.write_settings(args["config"] | {"task": task, "pattern": pattern}, args["origin"])

@@ -14,6 +14,7 @@ from weft.events import Event
 from weft.report.run_log import RunLog
 from weft.resilience.failure_policy import Failure
 from weft.storage.run_folder import HANG, RunFolder
+from weft.utils.known_secrets import hide_known
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import format_ranges
 from weft.utils.shell_commands import weft_command
@@ -72,7 +73,7 @@ def log_failure(failed: FailedAttempt, log: RunLog) -> None:
 def report_hang(hang: Hang, log: RunLog, introduction: str = "") -> None:
     path = log.folder.path / HANG
     try:
-        path.write_text(hang.page())
+        path.write_text(hide_known(hang.page()))
     except OSError as error:
         log.emit("warning", text=with_page(f"Cannot write {HANG} in {str(path.parent)!r}: {error.strerror}.", "faults"))
     log.emit("warning", text=with_page(f"{introduction}{hang.line()} (details in {path}).", "faults"))

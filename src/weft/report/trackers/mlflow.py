@@ -14,8 +14,8 @@ import mlflow
 from mlflow.entities import Metric
 from mlflow.exceptions import MlflowException
 
-from weft.report.redaction import Redaction
 from weft.report.trackers.scalars import ScalarRow
+from weft.utils.redaction import Redaction
 
 STATUSES = {"finished": "FINISHED", "failed": "FAILED", "stopped": "KILLED"}
 SQLITE = "sqlite:///"

@@ -14,7 +14,7 @@ from weft.clusters import SCRIPT
 from weft.config import SETTING_NAMES, Config
 from weft.patterns import registry
 from weft.plan import Plan
-from weft.report.redaction import Redaction
+from weft.utils.redaction import Redaction
 from weft.utils.run_record import RunRecord
 from weft.version import __version__
 

@@ -18,9 +18,9 @@ import msgspec
 
 from weft.events import Event
 from weft.plan import Plan
-from weft.report.redaction import Redaction
 from weft.storage.run_folder import TRACKERS, RunFolder
 from weft.utils.manual_pages import with_page
+from weft.utils.redaction import Redaction
 
 MODULE = "weft.report.trackers"
 FINISH_S = 60.0  # the timeout for all trackers together, after the run has ended

@@ -3,6 +3,7 @@
 Unsupported values are rejected, never pickled. A dict with plain string keys becomes a JSON object. Types that JSON
 lacks become an object whose first key starts with "$": {"$tensor": name}, {"$tuple": [...]}, {"$dict": [[key, value],
 ...]}, {"$float": "inf"}. A tensor whose slices are in other files becomes {"$sliced": key, "shape": ..., "dtype": ...}.
+A secret option within a string becomes a reference to that option.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from torch.utils._pytree import tree_map_only
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint.stored_tensor import StoredTensor
 from weft.resilience.checkpoint_folder import Cuts
+from weft.utils.known_secrets import resolve_references, with_references
 
 #: Tensors, str, int, float, bool and None, nested in dicts (with str or int keys), lists and tuples. This covers the
 #: state_dict() of models, optimizers and schedulers.
@@ -121,6 +123,8 @@ def decode_with(node: Json, load: Callable[[Json], Any]) -> State:
     """Rebuild a state, with ``load(node)`` in place of each tensor's node."""
     if isinstance(node, list):
         return [decode_with(child, load) for child in node]
+    if isinstance(node, str):
+        return resolve_references(node)
     if not isinstance(node, dict):
         return node
     tag = next(iter(node), "")
@@ -160,7 +164,7 @@ class _Encoder:
         if value is None or isinstance(value, bool):
             return value
         if isinstance(value, str):
-            return self._text(value, path)
+            return with_references(self._text(value, path))
         if isinstance(value, int):
             return int(value)
         if isinstance(value, float):

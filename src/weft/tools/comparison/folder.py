@@ -17,6 +17,7 @@ from weft.storage.bounded_json import decode_json
 from weft.storage.migrations import equivalent_digests
 from weft.storage.run_folder import RunFolder
 from weft.tools.comparison.results import Comparison
+from weft.utils.redaction import without_secrets
 
 SAVED = "comparison.json"
 PAGE = "comparison.html"
@@ -54,11 +55,12 @@ def open_folder(
         return folder
     was = {
         "task": before.task,
-        "task options": before.task_options,
+        "task options": without_secrets(before.task_options),
         "workers": before.workers,
         "network": before.network.partition(" (")[0],  # the remark in parentheses is only for display
     }
-    now = {"task": task, "task options": dict(options), "workers": workers, "network": network.partition(" (")[0]}
+    options = without_secrets(dict(options))
+    now = {"task": task, "task options": options, "workers": workers, "network": network.partition(" (")[0]}
     was = was | before.settings
     now = now | dict(settings)
     if before.task == task and before.code not in equivalent_digests(code):
@@ -100,6 +102,7 @@ def is_done(path: Path) -> bool:
 
 def save(found: Comparison, folder: Path) -> None:
     target = folder / SAVED
+    found = msgspec.structs.replace(found, task_options=without_secrets(found.task_options))
     try:
         write_atomically(target, msgspec.json.format(msgspec.json.encode(found), indent=2) + b"\n")
     except OSError as error:

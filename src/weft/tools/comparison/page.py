@@ -18,7 +18,6 @@ from weft.errors import RunFolderError
 from weft.report.charts import share_bars, share_legend
 from weft.report.formatting import format_count, format_metric, format_share
 from weft.report.html_elements import PageSection, concat, html_table, markup, note
-from weft.report.redaction import Redaction
 from weft.report.templating import render_template
 from weft.settings.run_settings import flag_of
 from weft.storage.atomic import write_atomically
@@ -30,7 +29,7 @@ from weft.tools.comparison.results import FIGURES, Comparison, Row
 from weft.tools.comparison.table import STOPPED, format_speedup, measured_note, time_to_goal
 from weft.utils.formatting import format_bytes
 from weft.utils.name_lists import counted
-from weft.utils.safe_text import hide_options
+from weft.utils.redaction import Redaction
 from weft.utils.shell_commands import weft_command
 
 PARTS_OF_TIME = {
@@ -191,8 +190,8 @@ def settings(found: Comparison) -> Markup:
     parts = list[Markup]()
     if command := reproduce_command(found, configs):
         parts.append(markup("<p>To reproduce this comparison:</p><pre>{}</pre>", command))
-    hide = (lambda options: Redaction(options).settings) if found.is_script else hide_options
-    given = {"task": found.task, **{f"task: {name}": value for name, value in hide(found.task_options).items()}}
+    options = Redaction(found.task_options).settings
+    given = {"task": found.task, **{f"task: {name}": value for name, value in options.items()}}
     given |= {"workers": found.workers, "network": found.network, "budget": found.budget, **found.settings}
     if found.goal:
         better = "or lower" if found.goal.direction == "min" else "or higher"
@@ -207,7 +206,7 @@ def settings(found: Comparison) -> Markup:
     parts.append(html_table(["pattern", "entry", "options", "run folders"], entry_rows))
     if configs:
         first = next(iter(configs.values()))
-        first = {**first, "task": first["task"] | {"options": hide(first["task"]["options"])}}
+        first = {**first, "task": Redaction(first["task"]).settings}
         rows = [(name, _text(value)) for name, value in first.items() if name not in OWN]
         parts.append(
             markup("<details><summary>All run settings</summary>{}</details>", html_table(["setting", "value"], rows))

@@ -13,7 +13,7 @@ from weft.report.measurement import Goal, MeasuredRun
 from weft.report.notebook import PrintedResult
 from weft.tools.comparison.entries import BASELINE
 from weft.tools.comparison.labels import make_labels, split_entry, worker_noun
-from weft.utils.safe_text import hide_options
+from weft.utils.redaction import without_secrets
 from weft.utils.shell_commands import assignments
 
 TIE = 0.15  # predictions that differ by less than this fraction do not show which pattern is faster
@@ -256,7 +256,7 @@ class Comparison(PrintedResult, msgspec.Struct, frozen=True, kw_only=True, forbi
 
     def as_json(self) -> dict[str, Any]:
         """Return the comparison as JSON-compatible data, with the summary statistics added to each row."""
-        document: dict[str, Any] = msgspec.to_builtins(self) | {"task_options": hide_options(self.task_options)}
+        document: dict[str, Any] = msgspec.to_builtins(self) | {"task_options": without_secrets(self.task_options)}
         for row, plain in zip(self.all_rows, [*document["rows"], document["baseline"]]):
             plain.update(figures(row, self.goal), speedup=None if math.isnan(x := self.speedup(row)) else x)
         return document

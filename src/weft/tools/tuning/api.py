@@ -339,7 +339,8 @@ def _join(storage: Storage, own: Definition, request: StudyRequest, changes: Map
                 f"The code of {saved.request.task} has changed since the study {storage.shown} began. New trials "
                 "would not be comparable with the earlier ones. Restore the code, or choose another --study."
             )
-        definition = msgspec.structs.replace(saved, **changes)
+        definition = msgspec.structs.replace(saved, **changes).with_secrets_of(request)
+        definition.require_secrets(storage.shown)
         storage.define(definition)
     return definition
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 from urllib.parse import unquote, unquote_plus
 
-from weft.utils.safe_text import HIDDEN, hide_option, hide_passwords
+from weft.utils.safe_text import hide_option, hide_passwords
+from weft.utils.secret_names import HIDDEN
 
 # As in SQLAlchemy, the user name ends at ":" and the password at "@". Both may contain "#" and "?".
 _CREDENTIALS = re.compile(r".*?://(?:[^:/]*(?::[^@]*)?@)?", re.DOTALL)

@@ -16,8 +16,10 @@ from weft.scripts.launch.launcher import check_script
 from weft.scripts.spec import ScriptRequest, ScriptSpec
 from weft.settings.options import construct, parse_assignments
 from weft.settings.run_settings import DEFAULTS
+from weft.storage.secrets_file import SECRETS, require_secrets
 from weft.tools.tuning.goals import Objective
 from weft.tools.tuning.space import Dimension, Value, as_text, option_types, short_spelling
+from weft.utils.redaction import Redaction, with_secrets_of, without_secrets
 from weft.utils.shell_commands import weft_command
 
 FORMAT = 1
@@ -42,9 +44,23 @@ class StudyRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     arguments: list[str] | None = None
     metrics: list[str] = []
 
+    @property
+    def options(self) -> dict[str, Any]:
+        """The fields that may hold secrets."""
+        return {"task_options": self.task_options, "arguments": self.arguments}
+
+    def with_options(self, options: Mapping[str, Any]) -> StudyRequest:
+        return msgspec.structs.replace(self, **options)
+
     def check_same(self, saved: StudyRequest, study: str) -> None:
         """Raise ConfigError if this request conflicts with the saved one. Omitted arguments never conflict."""
-        asked, had = ({**msgspec.structs.asdict(each), "settings": None, **each.settings} for each in (self, saved))
+        asked, had = (
+            {**msgspec.structs.asdict(each), "settings": None, **each.settings, **without_secrets(each.options)}
+            for each in (self, saved)
+        )
+        secrets = {(name, had["task_options"][name]) for name in Redaction(saved.task_options).found}
+        if asked["task_options"] and asked["task_options"].items() <= secrets:  # they can be passed on their own
+            del asked["task_options"]
         had = DEFAULTS | {"pattern": DEFAULT_PATTERN} | had
         if _meaning(self.pattern_options) == _meaning(saved.pattern_options):
             del asked["pattern_options"]
@@ -169,6 +185,26 @@ class Definition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     @property
     def seed(self) -> int:
         return int(self.request.settings.get("seed", 0))
+
+    @property
+    def searched_secrets(self) -> list[str]:
+        """The names of the hyperparameters whose choices include secrets."""
+        return list(Redaction({each.name: list(each.choices) for each in self.space}).found)
+
+    def with_options(self, options: Mapping[str, Any]) -> Definition:
+        return msgspec.structs.replace(self, request=self.request.with_options(options))
+
+    def with_secrets_of(self, request: StudyRequest) -> Definition:
+        return self.with_options(with_secrets_of(self.request.options, request.options))
+
+    def require_secrets(self, study: str) -> None:
+        """Raise ConfigError if the trials would get a placeholder instead of a secret."""
+        require_secrets(self.request.task_options or {}, {}, weft_command("tune", "--study", study))
+        if Redaction(self.request.arguments).missing:
+            raise ConfigError(
+                f"The script's arguments in the study {study} lack a secret. Weft keeps secrets only in {SECRETS}, "
+                "which other users cannot read. Repeat the study's command with the script and all of its arguments."
+            )
 
     def arguments(self, params: Mapping[str, Value], repeat: int = 0) -> RunArguments:
         """Return the arguments of a run with the hyperparameters ``params``.

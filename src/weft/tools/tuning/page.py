@@ -5,7 +5,6 @@ from __future__ import annotations
 from weft.errors import RunFolderError, remedy_for
 from weft.report.html import render
 from weft.report.html_elements import html_table
-from weft.report.redaction import Redaction
 from weft.report.templating import render_template
 from weft.storage.atomic import write_atomically
 from weft.storage.run_folder import REPORT, RunFolder
@@ -15,15 +14,11 @@ from weft.tools.tuning.results import PAGE, Study
 
 def write_page(study: Study) -> None:
     """Write study.html, and a run report for each trial on the Pareto front that does not have one yet."""
-    is_script = study.definition.request.arguments is not None
-    winners = [
-        (words, Redaction(command).settings if is_script else command) for words, command in table.winners(study)
-    ]
     page = render_template(
         "weft.tools.tuning",
         "study.html.j2",
         study=study,
-        winners=winners,
+        winners=table.winners(study),
         pictures=pictures,
         table=table,
         html_table=html_table,

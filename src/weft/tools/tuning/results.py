@@ -14,7 +14,7 @@ from weft.report.notebook import PrintedResult
 from weft.tools.tuning.definition import Definition
 from weft.tools.tuning.goals import pareto_front, ranked
 from weft.tools.tuning.space import Params
-from weft.utils.safe_text import hide_options
+from weft.utils.redaction import without_secrets
 
 PAGE = "study.html"
 
@@ -148,7 +148,7 @@ class Study(PrintedResult):
         trials = [
             msgspec.to_builtins(t)
             | {
-                "params": hide_options(t.params),
+                "params": without_secrets(t.params),
                 "metrics": t.metrics,
                 "command": self.command(t),
                 "run_dir": str(self.run_dir(t)),

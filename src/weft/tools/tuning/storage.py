@@ -22,13 +22,15 @@ from optuna.storages.journal import JournalFileBackend, JournalFileOpenLock, Jou
 from optuna.trial import TrialState
 
 from weft.clusters.interrupts import Interrupts
-from weft.errors import DeadlineExceeded, RunFolderError, WeftError, remedy_for
+from weft.errors import ConfigError, DeadlineExceeded, RunFolderError, WeftError, remedy_for
 from weft.events import truncate_partial_line
 from weft.storage.bounded_json import TOO_DEEP, is_too_deep
+from weft.storage.secrets_file import restore_secrets, withhold_secrets
 from weft.tools.tuning.database_url import DatabaseURL
-from weft.tools.tuning.definition import FORMAT, Definition
+from weft.tools.tuning.definition import FORMAT, Definition, StudyRequest
 from weft.tools.tuning.results import Trial, trial_folder
 from weft.tools.tuning.sampling import directions, frozen
+from weft.utils.redaction import without_secrets
 from weft.utils.safe_text import hide_passwords
 
 T = TypeVar("T")
@@ -115,6 +117,7 @@ class Storage:
             self._database = Database(parsed, warn, interrupts or Interrupts())
             self._lock_s += OUTAGE_S  # the lock's holder may be waiting for the database
         self._backend: optuna.storages.BaseStorage | None = None
+        self._own_request = StudyRequest()  # this launcher's secrets, in case the folder cannot keep them
 
     # -- reading
 
@@ -136,7 +139,9 @@ class Storage:
             raise RunFolderError(
                 f"The study {self.shown} was written by {by}. Open it with that software, or choose another --study."
             )
-        return _convert(saved, Definition)
+        definition = _convert(saved, Definition)
+        restored = definition.with_options(restore_secrets(self.folder, definition.request.options))
+        return restored.with_secrets_of(self._own_request)
 
     @_operation
     def trials(self) -> list[Trial]:
@@ -154,6 +159,11 @@ class Storage:
 
         This needs no lock. Launchers that start together share no lock until they have agreed on a folder.
         """
+        if names := definition.searched_secrets:
+            raise ConfigError(
+                f"The choices of {names[0]} include a secret, which every reader of the database would see. Pass the "
+                "secret with -t instead, or use a folder as the --study."
+            )
         if not self._create(definition):
             until = time.monotonic() + CREATION_S
             while self.definition() is None and time.monotonic() < until:
@@ -167,10 +177,21 @@ class Storage:
             return True
         return False
 
-    @_operation
     def define(self, definition: Definition) -> None:
+        """Store ``definition``. Its secrets go to a private file in the study's folder."""
+        self._own_request = definition.request
+        with self._explained():
+            options = withhold_secrets(self.folder, definition.request.options)
+        self._define(definition.with_options(options))
+
+    @_operation
+    def _define(self, definition: Definition) -> None:
         if not self.url:
             self._create(definition)
+            # Each trial has its own hyperparameters, and an earlier release has also stored the options.
+            earlier = self._study().user_attrs.get(KEY, {}).get("request", {})
+            if definition.searched_secrets or without_secrets(earlier) != earlier:
+                (self.folder / JOURNAL).chmod(0o600)
         self._study().set_user_attr(KEY, msgspec.to_builtins(definition))
 
     @_operation

@@ -7,6 +7,7 @@ file, the marker holds its digest at the last exit.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import time
@@ -31,6 +32,7 @@ from weft.storage.atomic import write_atomically
 from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import RECOVERY
 from weft.utils.name_lists import abbreviate_names
+from weft.utils.redaction import Redaction, without_secrets
 
 CALL = "call.json"
 
@@ -50,7 +52,7 @@ class Recovery:
         self.link = link
         self.agree = agree
         self.root = recorder.folder.path / RECOVERY
-        self.command = [os.path.basename(self.spec.command[0]), *self.spec.command[1:]]
+        self.command = without_secrets([os.path.basename(self.spec.command[0]), *self.spec.command[1:]])
         self.timer = SaveTimer(0, in_memory=False)
         self.signal = 0  # the one that is held back
         self.created_at = int(time.time())
@@ -88,6 +90,10 @@ class Recovery:
         return self.root / name, msgspec.convert(call, Call), is_repeated
 
     def _claim(self, call: Call, length: frozenset[str]) -> tuple[str, Call, bool]:
+        if Redaction(self.command).found:  # the frameworks store a script's arguments in their checkpoints
+            self.root.mkdir(exist_ok=True)
+            with contextlib.suppress(OSError):  # some file systems have no modes
+                self.root.chmod(0o700)
         earlier = self._earlier_calls()
         call.files = self.files.digests()
         call.launch_id = self.spec.launch_id
@@ -121,7 +127,7 @@ class Recovery:
             folder = in_order  # format 1 has only this number
             for path in list_checkpoints(folder):
                 if (path / FRAMEWORK_MANIFEST).exists():
-                    self._check_command(read_first_format(path).command)
+                    self._check_command(without_secrets(read_first_format(path).command))
         else:
             folder = self.root / f"call-{max(map(_number_of, self._folders())) + 1}"
             if any(each.has_checkpoint for each in earlier.values()):
@@ -147,6 +153,7 @@ class Recovery:
                 raise CheckpointError(
                     f"Cannot read {folder / CALL}: {error}. Delete its folder to repeat that call from the start."
                 ) from None
+            call.command = without_secrets(call.command)  # an earlier release has stored them
             call.has_checkpoint = bool(list_checkpoints(folder))
             if call.has_checkpoint:
                 self._check_command(call.command)
