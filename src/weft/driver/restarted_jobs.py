@@ -25,11 +25,12 @@ from weft.config import Config, TaskRef
 from weft.job import validation
 from weft.job.task_digest import version_of
 from weft.patterns import registry
-from weft.report.redaction import recorded_settings
 from weft.storage.bucket_run import holds_run, urls_of, working_folder
 from weft.storage.run_folder import RunFolder
 from weft.user_code.pinned_sources import read_run_sources
 from weft.utils.digests import hex_digest
+from weft.utils.known_secrets import hide_known
+from weft.utils.redaction import recorded_settings, without_secrets
 from weft.utils.run_origin import Launch, Origin, ProcessEnvironment, TaskInstance
 from weft.utils.run_record import RunRecord
 
@@ -68,7 +69,7 @@ def command_of(request: Mapping[str, str], config: Config) -> dict[str, str]:
     if config.cluster == "torchrun":  # the worker count changes as hosts join and leave
         del command["workers"]
     if not config.task.target:  # a task instance is determined by the program and its arguments
-        command["arguments"] = repr(sys.argv[1:])
+        command["arguments"] = repr(hide_known(without_secrets(sys.argv[1:])))
     return command
 
 

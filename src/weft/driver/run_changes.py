@@ -26,6 +26,7 @@ from weft.storage.migrations import Traits, earlier_hooks, equivalent_digests, n
 from weft.storage.run_folder import PLAN, RunFolder
 from weft.utils.manual_pages import with_page
 from weft.utils.name_lists import abbreviate_names
+from weft.utils.redaction import differ, without_secrets
 from weft.utils.run_origin import Origin, RunContent, changed_since
 from weft.utils.run_record import OPTION, SCHEDULER, SCORING, UPGRADE, RunRecord
 from weft.utils.shell_commands import weft_command
@@ -134,7 +135,8 @@ def changes_since(
     if is_restart:
         changes = Changes(msgspec.structs.replace(old, code=new.code))
     else:
-        changes = find_changes(old, new, facts, has_options=config.task.options != previous.task.options)
+        has_options = without_secrets(config.task.options) != without_secrets(previous.task.options)
+        changes = find_changes(old, new, facts, has_options)
     add_upgrades(changes, checkpoint, folder, msgspec.structs.replace(config, upgrades=previous.upgrades), facts)
     adopted = changed_since(changes.applied_to(origin).revisions, checkpoint.revision)
     changes.notes += schedule_notes(adopted, new, facts, checkpoint)
@@ -268,7 +270,7 @@ def differences(old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, str
     return {
         name: f"{name} {old.get(name, 'unset')} -> {new.get(name, 'unset')}"
         for name in {**old, **new}
-        if old.get(name) != new.get(name)
+        if differ(old.get(name), new.get(name))
     }
 
 
