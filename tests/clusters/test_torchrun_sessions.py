@@ -23,12 +23,13 @@ from weft.clusters.base import Exited, MemberSpec
 from weft.clusters.channel import Channel, Inbox
 from weft.clusters.launchers import PLAIN
 from weft.clusters.message_pipe import Pipe
+from weft.clusters.port_token import PortToken
 from weft.clusters.torchrun import Follower, Hello, Leader, TorchrunEnv, differences
 from weft.config import Config, TaskRef
 from weft.driver.launch_consistency import fingerprint
 from weft.driver.planning.transport import pick_transport
 from weft.driver.request import make_config
-from weft.errors import ConfigError, DeadlineExceeded, Incompatible, MemberFailed
+from weft.errors import CommError, ConfigError, DeadlineExceeded, Incompatible, MemberFailed
 
 PATIENCE_S = 20.0
 
@@ -57,7 +58,8 @@ def workers(stack) -> Mock:
 @pytest.fixture
 def leader(stack, workers) -> Leader:
     """Rank 0 of two, without a fork server."""
-    return stack.enter_context(closing(type("Bare", (Leader,), {"local": workers, "_slots": 1})(place(0), [])))
+    attributes = {"local": workers, "_slots": 1, "_token": stack.enter_context(closing(PortToken(("127.0.0.1", 0))))}
+    return stack.enter_context(closing(type("Bare", (Leader,), attributes)(place(0), [])))
 
 
 @pytest.fixture
@@ -81,6 +83,7 @@ def hello(leader, connect):
     def hello(**changed: Any) -> Channel | None:
         channel = connect(lambda sock: leader._greet(sock, config()))
         said = msgspec.to_builtins(Hello(leader.launched.number, 1, 2, 1, "there", ("agent",), {}))
+        said["token"] = leader._token.path.read_text()
         return channel if channel.call("hello", **said | changed) else None
 
     return hello
@@ -97,6 +100,8 @@ def test_several_hosts_require_a_key_or_insecure(kind: type) -> None:
 
 def test_the_leader_admits_each_rank_of_its_run_once_and_records_its_torchrun(leader, hello) -> None:
     """A restart on any host must be recognized as the same job, so the leader records the agents of all hosts."""
+    with pytest.raises(CommError, match="does not have the token of rank 0"):
+        hello(token="")
     assert not hello(number=leader.launched.number + 1, agents=["of the next run"])
     with pytest.raises(ConfigError, match="rank 1 of 3, but rank 0 expects 2"):
         hello(world=3)

@@ -62,7 +62,7 @@ def converge(endpoints, disturb=lambda endpoint, calls: None, doomed=()):
 def late_endpoint(member, known, token="run", key=""):
     listener = listen()
     addresses = {each.member: each.addresses[each.member] for each in known} | {member: listener.getsockname()}
-    return TcpEndpoint(member, listener, addresses, open_from=0, dials=False, key=key, token=token)
+    return TcpEndpoint(member, listener, addresses, open_from=0, dials=False, key=key, token=token, reconnects=True)
 
 
 @pytest.mark.parametrize("seed", rest_soak(range(8), keep=3))

@@ -83,10 +83,11 @@ def test_tensorboard_drops_repeated_steps(launches: list[list[Event]], expected:
     assert scalars(tmp_path, "train/loss") == dict(enumerate(expected, 1))
 
 
-def scrape(address: str) -> dict[tuple[str, ...], float]:
+def scrape(address: str, token: str = "") -> dict[tuple[str, ...], float]:
     from prometheus_client.parser import text_string_to_metric_families
 
-    text = urllib.request.urlopen(address, timeout=10).read().decode()
+    request = urllib.request.Request(address, headers={"Authorization": f"Bearer {token}"})
+    text = urllib.request.urlopen(request, timeout=10).read().decode()
     return {
         (s.name, *(f"{k}={v}" for k, v in sorted(s.labels.items()))): s.value
         for family in text_string_to_metric_families(text)
@@ -104,10 +105,13 @@ class Scraper(SilentObserver):
 
     def on_plan(self, plan: Plan) -> None:
         self.address = plan.choices["metrics"].split()[0]
+        self.token = Path(plan.choices["metrics"].split()[-1].rstrip(")")).read_text()
 
     def on_event(self, event: Event) -> None:
         if event.kind == "saved" and event.step == 20:
-            self.found = scrape(self.address)
+            with pytest.raises(urllib.error.HTTPError, match="401"):
+                scrape(self.address)
+            self.found = scrape(self.address, self.token)
         if event.kind == "ticks" and event.member == 0 and not self.found:
             self.step = event.values["last"]
 

@@ -55,9 +55,9 @@ def append(folder, *events):
             log.write(each)
 
 
-def request(server, path="/", method="GET", **headers):
+def request(server, path="", method="GET", **headers):
     with contextlib.closing(http.client.HTTPConnection(*server.server_address, timeout=30)) as connection:
-        connection.request(method, path, headers=headers)
+        connection.request(method, path or server.path, headers=headers)
         response = connection.getresponse()
         return SimpleNamespace(status=response.status, etag=response.headers["ETag"], text=response.read().decode())
 
@@ -67,10 +67,11 @@ def test_only_the_page_is_served(server, folder):
     page = request(server, Host="localhost:8000")
     assert "bad ***" in page.text
     assert request(server, **{"If-None-Match": page.etag}).status == 304
-    for path in ("/config.json", "/../run/config.json", "/logs/"):
+    for path in ("/", "/config.json", f"{server.path}config.json", "/../run/config.json", "/logs/"):
         assert request(server, path).status == 404
     for host in ("", "site.invalid", "localhost.invalid", "127.0.0.1.invalid:80"):
         assert request(server, Host=host).status == 403
+        assert server.path not in request(server, "/", Host=host).text
     for method in ("POST", "PUT", "DELETE"):
         assert request(server, method=method).status == 501
     assert not (folder.path / "report.html").exists()
@@ -145,8 +146,8 @@ def test_a_poll_does_not_keep_a_resume_from_locking_the_run(folder, monkeypatch)
             assert folder.writer()
 
 
-def test_column_names_that_look_like_secrets_do_not_break_the_page(tmp_path):
-    task = TaskRef(name="made", options={"text_key": "document", "target_key": "summary", "chat_key": "content"})
+def test_secrets_that_are_words_of_the_markup_do_not_break_the_page(tmp_path):
+    task = TaskRef(name="made", options={"token": "document", "password": "summary", "api_key": "content"})
     folder = make_folder(tmp_path / "run", [*finished_run_events(), event("warning", 1, text="bad summary")], task=task)
     page = render(folder, nonce="n")
     assert hide_secrets(page, folder).splitlines() == page.replace("bad summary", "bad ***").splitlines()

@@ -72,7 +72,8 @@ class LinkSpec:
     frames: bool = False  # use an Endpoint instead of a Link, so that processes may leave individually
     insecure: bool = False  # allow a ``host`` that is not a loopback address
     key: str = ""  # path of the shared TLS key file; empty disables encryption
-    token: str = ""  # identifies an attempt whose peers reconnect, so that they never connect to those of another
+    token: str = ""  # what TCP peers must know, including those that join later; if empty, the group creates its own
+    reconnects: bool = False  # a peer may replace its connection
     open_from: int | None = None  # processes with this ID or higher may join later
     addresses: dict[int, tuple[str, int]] = field(default_factory=dict)  # the peers that a late joiner dials
 

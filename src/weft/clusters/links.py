@@ -6,6 +6,7 @@ The transports are imported late, because they load NumPy or torch, which a user
 from __future__ import annotations
 
 import os
+import secrets
 import socket
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -94,7 +95,9 @@ def open_endpoint(spec: LinkSpec, rank: int, store: Store | None, incarnation: i
     assert store is not None
     members = spec.member_ids
     address = (spec.host, spec.port_of(rank))
-    return endpoint_by_store(members[rank], members, store, address, spec.deadline_s, spec.key, incarnation, spec.token)
+    return endpoint_by_store(
+        members[rank], members, store, address, spec.deadline_s, spec.key, incarnation, spec.token, spec.reconnects
+    )
 
 
 class GroupTransport:
@@ -110,6 +113,7 @@ class GroupTransport:
     def __init__(self, spec: LinkSpec, namespaces: Sequence[NetworkNamespace]) -> None:
         self.spec = spec
         self.namespaces = namespaces
+        self.token = spec.token or secrets.token_hex(16)  # for a local group
         self.store = LauncherStore(spec.gateway, spec.rendezvous, spec.deadline_s)
         self.region: Any = None
         self.listeners: dict[int, socket.socket] = {}  # by process ID
@@ -170,7 +174,8 @@ class GroupTransport:
         addresses = spec.addresses | self.addresses
         if spec.announced_host:
             addresses[member] = (spec.announced_host, addresses[member][1])
-        options: dict[str, Any] = {"open_from": spec.open_from, "key": spec.key, "token": spec.token}
+        options: dict[str, Any] = {"open_from": spec.open_from, "key": spec.key}
+        options.update(token=self.token, reconnects=spec.reconnects)
         if spec.addresses:  # this process joins a running group; a peer of gossip connects in its rendezvous
             options.update(rejoin=True, dials=spec.open_from is None)
         else:

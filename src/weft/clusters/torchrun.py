@@ -31,6 +31,7 @@ from weft.clusters.channel import Channel, Inbox, silence_for
 from weft.clusters.fork_server_client import ForkServerClient
 from weft.clusters.launchers import MARK, PLAIN, ancestor_id, shared_ids, torchrun_variables
 from weft.clusters.message_pipe import LIMIT, Pipe
+from weft.clusters.port_token import REMEDY, PortToken, token_for
 from weft.clusters.temporary_workers import call
 from weft.clusters.torchrun_env import TorchrunEnv
 from weft.comm.tcp import listen
@@ -85,6 +86,7 @@ class Hello(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaul
     agents: tuple[str, ...]
     request: dict[str, str]
     job_ids: dict[str, str] = {}
+    token: str = ""  # see port_token.py
 
 
 msgspec.json.Decoder(Hello)  # msgspec crashes if two threads decode a type for the first time at once
@@ -178,6 +180,7 @@ class Leader(AgentSession):
             raise AddressInUse(
                 f"Port {place.master_port} is in use. Set MASTER_PORT to the same free port for all processes."
             ) from error
+        self._token = self.cleanup.enter_context(contextlib.closing(PortToken(listener.getsockname(), config.key)))
         closing = threading.Event()
 
         def accept() -> None:
@@ -208,6 +211,8 @@ class Leader(AgentSession):
     def _admit(self, channel: Channel, op: str, args: dict[str, Any]) -> bool:
         """Answer a new connection's ``Hello``. Return False if it belongs to another run."""
         hello = msgspec.convert(args, Hello)
+        if not self._token.admits(hello.token):
+            raise CommError(f"this process does not have the token of rank 0. {REMEDY.removesuffix('.')}")
         world = self.launched.place.world
         for name, value in self.launched.job_ids.items():
             if hello.job_ids.get(name, value) != value:  # it keeps trying, because its own rank 0 may be next
@@ -289,6 +294,7 @@ class Follower(LocalSession):
             raise CommError(f"torchrun's store lists rank 0 at {host}, but this run uses only loopback addresses")
         sock = socket.create_connection((host, port), timeout=HELLO_S)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        hello = msgspec.structs.replace(hello, token=token_for(sock.getpeername()))
         pipe = Pipe(secured(sock, config.key, server_side=False))
         silence_s = silence_for(config.deadline_s)
         channel = Channel(pipe, Inbox(), lambda *_: None, silence_s)

@@ -14,6 +14,7 @@ import bisect
 import contextlib
 import itertools
 import os
+import secrets
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -392,13 +393,15 @@ def endpoint_by_store(
     key: str,
     incarnation: int = 0,
     token: str = "",
+    reconnects: bool = False,
 ) -> TcpEndpoint:
     """Listen at ``at``, and connect to the other processes of ``group``. A respawned process keeps its address.
 
     Args:
         key: The path of the shared key file, or "" for unencrypted traffic.
         incarnation: The restart count of this process.
-        token: Only peers with the same token are accepted.
+        token: Only peers with the same token are accepted. By default, the first process shares one through ``store``.
+        reconnects: See ``TcpEndpoint``.
     """
     from weft.comm.tcp import TcpEndpoint, listen
 
@@ -407,12 +410,23 @@ def endpoint_by_store(
     listener = listen(*at, insecure=True)  # the session has checked that
     try:
         store.set(f"address/{member}", f"{at[0]} {listener.getsockname()[1]}")
+        if not token and member == group[0] and not incarnation:
+            store.set("token", secrets.token_hex(16))
         addresses = _all_addresses(member, group, store, deadline_s)
+        token = token or _published_by(group[0], "token", store, deadline_s)
     except BaseException:
         listener.close()
         raise
     return TcpEndpoint(
-        member, listener, addresses, deadline_s, incarnation, dials=not incarnation, key=key, token=token
+        member,
+        listener,
+        addresses,
+        deadline_s,
+        incarnation,
+        dials=not incarnation,
+        key=key,
+        token=token,
+        reconnects=reconnects,
     )
 
 

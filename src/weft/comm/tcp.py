@@ -7,6 +7,7 @@ peer's exit is detected immediately.
 from __future__ import annotations
 
 import errno
+import hmac
 import ipaddress
 import itertools
 import os
@@ -113,8 +114,8 @@ class TcpEndpoint(Endpoint):
         open_from: Lowest ID of the processes that may join later without being in ``addresses``.
         dials: Whether to connect in the constructor. If False, call ``reach`` to connect later.
         key: Path of the shared key file (see tls.py). If empty, traffic is not encrypted.
-        token: Only peers with the same token are accepted. If there is one, a process may also connect again, which
-            replaces its earlier connection.
+        token: Only peers with the same token are accepted. It is never sent, and others get no answer.
+        reconnects: Whether a process may connect again, which replaces its earlier connection.
     """
 
     def __init__(
@@ -129,6 +130,7 @@ class TcpEndpoint(Endpoint):
         dials: bool = True,
         key: str = "",
         token: str = "",
+        reconnects: bool = False,
     ) -> None:
         super().__init__(member, incarnation, deadline_s)
         self._key = key
@@ -136,6 +138,7 @@ class TcpEndpoint(Endpoint):
         self._members = frozenset(addresses) - {member}
         self._is_open = open_from is not None
         self._token = token.encode()
+        self._reconnects = reconnects
         self._numbering = itertools.count()
         self._selector = selectors.DefaultSelector()
         self._connected: dict[int, TcpConnection] = {}
@@ -257,7 +260,7 @@ class TcpEndpoint(Endpoint):
                 return True
 
     def _add_connection(self, sock: socket.socket, expected: int | None) -> None:
-        """Register a new connection and send HELLO. Both sides do this without waiting for the other."""
+        """Register a new connection. The side that has opened it sends its HELLO first."""
         if len(self._unidentified) >= MAX_UNIDENTIFIED + len(self._members):
             oldest = next(each for each in self._unidentified if each.expected is None)
             self._drop(oldest, "too many unidentified connections")
@@ -266,7 +269,19 @@ class TcpEndpoint(Endpoint):
         )
         self._unidentified[connection] = None
         self._selector.register(connection.sock, READ, connection)
-        self._queue(connection, self._control(FrameKind.HELLO, self._token)._replace(seq=connection.number), ())
+        if expected is not None:
+            self._send_hello(connection, expected)
+        else:  # the HELLO has usually arrived, and the caller may not poll again soon
+            with self._serving(connection):
+                connection.read(self._take_head, self._heard)
+
+    def _send_hello(self, connection: TcpConnection, peer: int) -> None:
+        proof = self._proof(self.member, peer, is_reply=connection.expected is None)
+        self._queue(connection, self._control(FrameKind.HELLO, proof)._replace(seq=connection.number), ())
+
+    def _proof(self, sender: int, receiver: int, is_reply: bool) -> bytes:
+        """Return evidence of the token. Whoever has taken over the port of a lost peer cannot use it at another one."""
+        return self._token and hmac.digest(self._token, f"{sender} {receiver} {is_reply}".encode(), "sha256")
 
     # Sending
 
@@ -428,12 +443,17 @@ class TcpEndpoint(Endpoint):
                 f"expected a handshake from a known peer, but got a {hello.kind.name} frame that claims to be from "
                 f"process {peer}"
             )
-        if hello.meta != self._token:  # another run may have taken over the port of a lost peer
+        is_reply = connection.expected is not None
+        if not hmac.compare_digest(hello.meta, self._proof(peer, self.member, is_reply)):
             raise ConnectionResetError(f"process {peer} belongs to another run")
+        if not is_reply:
+            self._send_hello(connection, peer)
+            if connection.dropped:
+                raise ConnectionResetError(f"process {peer} has closed its connection")
 
         # Both sides may dial at once. They keep the same connection, because both go by the numbers of the lower ID.
         number = connection.number if self.member < peer else hello.seq
-        age = (hello.incarnation, number if self._token else -1)
+        age = (hello.incarnation, number if self._reconnects else -1)
         if age <= self._newest.get(peer, (-1, -1)):
             raise ConnectionResetError(f"process {peer} connected with stale incarnation {hello.incarnation}")
         if peer in self._connected:
@@ -441,7 +461,7 @@ class TcpEndpoint(Endpoint):
         del self._unidentified[connection]
         connection.peer = peer
         connection.incarnation = hello.incarnation
-        if self._token:
+        if self._reconnects:
             connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0)
         self._newest[peer] = age
         self._connected[peer] = connection

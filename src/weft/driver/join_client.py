@@ -20,6 +20,7 @@ from weft.clusters.base import Session
 from weft.clusters.fork_server_client import here
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
+from weft.clusters.port_token import token_for
 from weft.comm.tcp import dial, keep_alive
 from weft.comm.tls import secured
 from weft.config import Config
@@ -238,13 +239,18 @@ class JoinClient:
         name = "" if self.task is None else type(self.task).__name__
         pipe = self.connect(address)
         try:
-            pipe.send(msgspec.to_builtins(JoinRequest(__version__, platform.node(), name, is_direct)))
+            server = pipe.sock.getpeername()
+            token = token_for(server)
+            pipe.send(msgspec.to_builtins(JoinRequest(__version__, platform.node(), name, is_direct, token)))
             until = time.monotonic() + CONNECT_S
             while (left := until - time.monotonic()) > 0 and pipe.ready(left):
                 for message in pipe.read():
                     (kind,) = message
+                    if kind == "refused" and token_for(server) not in ("", token):  # the run has only just written it
+                        pipe.close()
+                        return self.ask(address, is_direct)
                     return pipe, msgspec.convert(message[kind], ANSWERS[kind], strict=False)
-        except (Closed, KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
+        except (Closed, OSError, KeyError, TypeError, ValueError, msgspec.ValidationError) as error:
             pipe.close()
             detail = f" ({error})" if str(error) else ""
             key = "a different key file" if self.key else "a key file (--key)"
@@ -278,6 +284,7 @@ class JoinClient:
         interface = address_text(pipe.sock.getsockname()[0], 0).removesuffix(":0")
         job = self.own_job(place.job, self.join_at or interface)
         config = job.config
+        config.remember_secrets()
         for option, value in (("--join-at", self.join_at), ("--run-dir", self.run_dir)):
             if value and place.swarm is None:
                 raise Incompatible(

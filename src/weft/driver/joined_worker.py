@@ -22,6 +22,7 @@ from weft.job.spec import Job
 from weft.machine.descriptors import wait_ready
 from weft.report.formatting import format_view
 from weft.report.lines import LineBuffer
+from weft.utils.known_secrets import hide_known
 from weft.verification import Check
 
 VERDICT_S = 10.0  # how long to wait for the run's status after the worker loses its peers
@@ -81,7 +82,7 @@ class DependentWorker:
             case Output(member, text):
                 self.forward(output=text)
                 for line in self.lines.add(member, text):
-                    self.say(line)
+                    self.say(hide_known(line))
             case Exited(_, code, signal, error):
                 exited = {"code": code, "signal": signal, "error": error, "is_oom_kill": event.is_oom_kill}
                 self.forward(exited=exited | {"abort_reason": event.abort_reason}, left=self.monitor.is_stopping)
@@ -171,6 +172,7 @@ class GossipPeer(DependentWorker):
                 name=place.name,
                 present=lambda: len(place.link.addresses) + 1 + len(server.joined),
                 swarm=msgspec.structs.replace(folder.swarm, is_first=False),
+                token=place.link.token,
             )
         )
         # While the first launcher is there, it admits new peers, so that its report includes them.

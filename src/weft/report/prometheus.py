@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from wsgiref.types import StartResponse, WSGIEnvironment
+
+from weft.clusters.port_token import PortToken
 from weft.errors import AddressInUse, ConfigError
 from weft.events import Event, logged_values_of, losses_of, number
 from weft.plan import Plan
 from weft.report.run_state import RunState, activity_seconds
 
 try:
-    from prometheus_client import CollectorRegistry, Counter, Gauge, Info, start_http_server
+    from prometheus_client import CollectorRegistry, Counter, Gauge, Info, make_wsgi_app, start_http_server
 except ImportError as error:
     raise ConfigError(
         f"--metrics-port requires prometheus_client, which cannot be imported ({error}). "
@@ -22,8 +26,8 @@ MEMBER = ("role", "member")
 class MetricsServer:
     """An HTTP server that exposes a run's metrics to Prometheus (``--metrics-port``).
 
-    Pass port 0 to use any free port. The run's plan shows the address. The constructor raises AddressInUse if the port
-    cannot be bound.
+    Pass port 0 to use any free port. The run's plan shows the address, and the file with the bearer token. The
+    constructor raises AddressInUse if the port cannot be bound.
     """
 
     name = "--metrics-port"
@@ -37,7 +41,11 @@ class MetricsServer:
                 f"The metrics server cannot listen on {HOST}:{port} ({error.strerror}). Choose another "
                 "--metrics-port, or 0 for any free port."
             ) from error
-        self.choices = {"metrics": f"http://{HOST}:{self._server.server_port}/metrics (while the run is active)"}
+        port = self._server.server_port
+        self._token = PortToken((HOST, port))
+        self._app = make_wsgi_app(registry)
+        self._server.set_app(self._serve)  # before the registry has any metrics
+        self.choices = {"metrics": f"http://{HOST}:{port}/metrics (with the bearer token in {self._token.path})"}
         self._info = Info("weft_run", "Task, pattern and cluster of the run", registry=registry)
         self._step = Gauge("weft_step", "Updates applied so far", registry=registry)
         self._steps = Gauge("weft_steps", "Total updates planned", registry=registry)
@@ -52,6 +60,12 @@ class MetricsServer:
         self._gpu = Gauge("weft_gpu_bytes", "GPU memory reserved by the process", MEMBER, registry=registry)
         self._events = Counter("weft_events", "Events by kind", ["kind"], registry=registry)
         self._state = RunState()
+
+    def _serve(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        if self._token.admits(environ.get("HTTP_AUTHORIZATION", "").removeprefix("Bearer ")):
+            return list(self._app(environ, start_response))
+        start_response("401 Unauthorized", [("WWW-Authenticate", "Bearer")])
+        return [b"Send the bearer token from the file that the run's plan names.\n"]
 
     def on_plan(self, plan: Plan) -> None:
         self._info.info({"task": plan.task, "pattern": plan.pattern, "cluster": plan.cluster})
@@ -84,6 +98,7 @@ class MetricsServer:
                     self._gpu.labels(*sender).set(values["gpu_bytes"])
 
     def close(self) -> None:
+        self._token.close()
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()

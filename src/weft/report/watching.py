@@ -12,6 +12,7 @@ from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from weft.clusters.port_token import is_same_token
 from weft.errors import AddressInUse, WeftError
 from weft.report.html import hide_secrets
 from weft.storage.run_folder import RunFolder
@@ -48,7 +49,8 @@ class ReportServer(ThreadingHTTPServer):
             super().__init__((HOST, port), _Handler)
         except OSError as error:
             raise AddressInUse(f"Cannot listen on {HOST}:{port} ({error.strerror}). Choose another --port.") from error
-        self.url = f"http://{HOST}:{self.server_port}/"
+        self.path = f"/{secrets.token_hex(16)}/"  # other users of the host can reach the port
+        self.url = f"http://{HOST}:{self.server_port}{self.path}"
 
     def page(self) -> tuple[str, bytes]:
         """Return the page's ETag and content. Render it again only if a run has changed and ``CPU_SHARE`` allows."""
@@ -76,9 +78,9 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if not LOCAL_HOST.fullmatch(self.headers.get("Host", "")):
-            return self.send_error(HTTPStatus.FORBIDDEN, explain=f"Open {self.server.url} instead")
-        if self.path.partition("?")[0] != "/":
-            return self.send_error(HTTPStatus.NOT_FOUND)
+            return self.send_error(HTTPStatus.FORBIDDEN, explain="Open the URL that `weft report` has printed")
+        if not is_same_token(self.path.partition("?")[0], self.server.path):
+            return self.send_error(HTTPStatus.NOT_FOUND, explain="Open the URL that `weft report` has printed")
         try:
             etag, page = self.server.page()
         except (WeftError, OSError) as error:

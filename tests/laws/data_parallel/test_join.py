@@ -24,6 +24,7 @@ import weft
 from weft import ParameterServer
 from weft.clusters.interrupts import Interrupts
 from weft.clusters.message_pipe import Closed, Pipe
+from weft.clusters.port_token import token_for
 from weft.config import Config, TaskRef
 from weft.driver.join_client import JoinClient
 from weft.driver.supervision.join_listener import JoinRequest, Refusal
@@ -239,6 +240,10 @@ def test_worker_with_a_different_task_is_rejected_and_the_run_continues(
     assert distance(final_parameters(tmp_path / "run"), expected) <= EQUAL
 
 
+def join_request(server: JoinServer, version: str = weft.__version__) -> JoinRequest:
+    return JoinRequest(version, "here", token=token_for(join_address(server.address)))
+
+
 def test_malformed_and_silent_connections_do_not_block_a_joining_worker() -> None:
     server = JoinServer(("127.0.0.1", 0), False, 1)
     job = Job(config=Config(task=TaskRef("mine", target="mine.py:Mine"), pattern="ps"), run_dir="")
@@ -247,7 +252,7 @@ def test_malformed_and_silent_connections_do_not_block_a_joining_worker() -> Non
         for data in (b"", b"GET / HTTP/1.1\r\n\r\n", b"\xff\xff\xff\xff", b"\x05\0\0\0\x93\x01\x02\x03\x04", b"\x01"):
             at_end.enter_context(socket.create_connection(join_address(server.address), 5)).sendall(data)
         pipe = Pipe(at_end.enter_context(socket.create_connection(join_address(server.address), 5)))
-        pipe.send(msgspec.to_builtins(JoinRequest(weft.__version__, "here")))
+        pipe.send(msgspec.to_builtins(join_request(server)))
         for _ in range(100):
             server.poll()
             if pipe.ready(0.05):
@@ -273,8 +278,8 @@ def ask(server: JoinServer, hello: Any) -> Any:
 def test_join_server_reports_the_reason_for_a_rejection() -> None:
     server = JoinServer(("127.0.0.1", 0), False, 2)
     try:
-        own = JoinRequest(weft.__version__, "here")
-        answers = [msgspec.to_builtins(JoinRequest("0.0.0", "here")), msgspec.to_builtins(own)]
+        own = join_request(server)
+        answers = [msgspec.to_builtins(join_request(server, "0.0.0")), msgspec.to_builtins(own)]
         refusals = [msgspec.convert(ask(server, hello)["refused"], Refusal) for hello in answers]
         assert "Use the same version" in refusals[0].why
         assert refusals[1].waits  # no attempt is running
@@ -293,7 +298,7 @@ def test_concurrent_joins_and_leaves_respect_the_worker_limit() -> None:
 
         def connect() -> Pipe:
             pipe = Pipe(at_end.enter_context(socket.create_connection(join_address(server.address), 5)))
-            pipe.send(msgspec.to_builtins(JoinRequest(weft.__version__, "here")))
+            pipe.send(msgspec.to_builtins(join_request(server)))
             return pipe
 
         def answers(*pipes: Pipe) -> list[str]:

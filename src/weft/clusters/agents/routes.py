@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import secrets
 import socket
 import threading
 from collections.abc import Callable, Mapping
@@ -13,6 +14,7 @@ import msgspec
 from weft.clusters.channel import answer, result_of
 from weft.clusters.gateway import Call
 from weft.clusters.message_pipe import Closed, Pipe
+from weft.clusters.port_token import is_same_token
 from weft.comm.tls import context_of
 from weft.errors import PeerLost
 from weft.storage.stores import REMOTE_CHUNK_BYTES, RemoteStore, Store
@@ -22,7 +24,7 @@ SILENCE_S = 30.0
 REQUEST_BYTES = 4096
 DISK = -1  # in place of a host: the launcher's disk
 
-Address = tuple[str, int]
+Address = tuple[str, int, str]  # a keeper's host and port, and the token that it requires
 
 
 class Route(msgspec.Struct, frozen=True, array_like=True):
@@ -45,7 +47,7 @@ class Sender:
     def read(self, name: str, offset: int, count: int, reader: Address | None = None) -> memoryview | Address:
         """Return the data, or a keeper that has it. Only a ``reader`` that will lend the chunk itself is referred."""
         if reader is not None:
-            reader = reader[0], reader[1]  # it arrives as a list
+            reader = reader[0], reader[1], reader[2]  # it arrives as a list
             with self._lock:
                 readers = self._readers.setdefault(name, {})
                 previous = readers.get(offset, reader)
@@ -89,7 +91,7 @@ class Fetcher:
         if not isinstance(reply, list | tuple):
             return bytes(reply)
         try:
-            return bytes(self._ask((reply[0], reply[1]), "lend", name=route.name, offset=offset))
+            return bytes(self._ask((reply[0], reply[1], reply[2]), "lend", name=route.name, offset=offset))
         except (OSError, PeerLost):
             return self.fetch(route, offset, count)
 
@@ -111,8 +113,8 @@ class Fetcher:
             pipe = self._idle.pop(slot, None)
             is_new = pipe is None
             try:
-                pipe = pipe or Pipe(_secured(socket.create_connection(address, CONNECT_S), self._key, False))
-                pipe.send([op, args])
+                pipe = pipe or Pipe(_secured(socket.create_connection(address[:2], CONNECT_S), self._key, False))
+                pipe.send([address[2], op, args])
                 replies = pipe.read()
                 while not replies:
                     replies = pipe.read()
@@ -131,12 +133,15 @@ def serve_hosts(methods: Mapping[str, Callable[..., Any]], host: str, key: str) 
     """Let other hosts call ``methods`` for the rest of this process's life, and return the address."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listener = socket.create_server((host, 0), family=family, backlog=socket.SOMAXCONN)
+    token = secrets.token_hex(16)
 
     def serve(sock: socket.socket) -> None:
         with contextlib.suppress(Closed, OSError, TypeError, ValueError), _secured(sock, key, True) as stream:
             pipe = Pipe(stream, limit=REQUEST_BYTES)
             while True:
-                for op, args in pipe.read():
+                for given, op, args in pipe.read():
+                    if not is_same_token(given, token):
+                        return
                     pipe.send(answer(lambda: methods[op](**args)))  # noqa: B023
 
     def accept() -> None:
@@ -145,7 +150,7 @@ def serve_hosts(methods: Mapping[str, Callable[..., Any]], host: str, key: str) 
                 threading.Thread(target=serve, args=(listener.accept()[0],), daemon=True).start()
 
     threading.Thread(target=accept, daemon=True).start()
-    return host, listener.getsockname()[1]
+    return host, listener.getsockname()[1], token
 
 
 def _secured(sock: socket.socket, key: str, server_side: bool) -> socket.socket:

@@ -158,7 +158,8 @@ class Attempt:
             kills_frozen=run.limit.recovers or bool(config.restarts),
             tolerates=self.tolerates,
         )
-        self.token = secrets.token_hex(8) if prepared.pattern.capabilities.has_peer_collectives else ""
+        self.token = secrets.token_hex(16)
+        self.is_swarm = prepared.pattern.capabilities.has_peer_collectives
         self.log = run.log
         self.restarts = ProcessRestarts(run.session, self.job, self.members, run.limit)
         self.expendable_roles = {role.name for role in roles if role.tolerated}
@@ -187,7 +188,7 @@ class Attempt:
         run = self.run
         leader = run.prepared.pattern.leader(self.job.config.workers)
         self.log.begin_attempt(len(self.members), leader)
-        links = [replace(link, token=self.token) for link in run.prepared.links]
+        links = [replace(link, token=self.token, reconnects=self.is_swarm) for link in run.prepared.links]
         if self.is_watched and not self.watchdog.is_elastic:
             links = [replace(link, deadline_s=NO_TIMEOUT_S, nccl_s=self.watchdog.nccl_s) for link in links]
         mark_start("")
@@ -353,9 +354,10 @@ class Attempt:
         server = self.run.join_server
         assert server is not None
         offer = offer_of(self.job, self.members, addresses, self.checkpoint, self.run.folder, self.count)
-        if self.token:
+        offer = replace(offer, token=self.token)
+        if self.is_swarm:
             origin = self.run.folder.origin().with_job_of(Origin())
-            offer = replace(offer, swarm=Swarm(self.token, self.run.prepared.plan, origin, self.log.totals.step))
+            offer = replace(offer, swarm=Swarm(self.run.prepared.plan, origin, self.log.totals.step))
         server.open(offer)
         self.log.emit("open", address=server.address, most=server.most, key=self.job.config.key)
 

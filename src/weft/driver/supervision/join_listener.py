@@ -1,8 +1,8 @@
 """The socket on which a run listens for workers that want to join.
 
 If the run has a key file (comm/tls.py), only clients with that key can connect. Otherwise only loopback addresses are
-allowed, unless the user passes --insecure. Until a client is admitted, its messages are limited in size. An invalid
-message closes only that client's connection.
+allowed, where a client needs the port's token, unless the user passes --insecure. Until a client is admitted, its
+messages are limited in size. An invalid message closes only that client's connection.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from contextlib import suppress
 import msgspec
 
 from weft.clusters.message_pipe import Closed, Pipe
+from weft.clusters.port_token import REMEDY, PortToken
 from weft.comm.tcp import ANY_HOST, Address, keep_alive, listen
 from weft.comm.tls import secured
 from weft.version import __version__
@@ -30,6 +31,7 @@ class JoinRequest(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
     host: str
     task: str = ""  # the class name of the client's task instance, if it has one
     is_direct: bool = False  # the client cannot reach the run's launcher, so a peer must not redirect it
+    token: str = ""  # see clusters/port_token.py
 
 
 class Refusal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -47,6 +49,7 @@ class JoinListener:
     def __init__(self, address: Address, insecure: bool, key: str) -> None:
         self.listener = listen(*address, insecure=insecure or bool(key))
         self.key = key
+        self._token = PortToken(self.listener.getsockname(), key)
         self.pending: dict[Pipe, float] = {}  # clients that have not sent their Hello, with their deadlines
 
     @property
@@ -58,8 +61,8 @@ class JoinListener:
     def poll(self) -> list[tuple[Pipe, JoinRequest]]:
         """Return the connection and ``JoinRequest`` message of each new client, without blocking.
 
-        Clients with a different Weft version are rejected here. The caller must reply to the others, and is responsible
-        for closing their connections.
+        Clients without the token or with a different Weft version are rejected here. The caller must reply to the
+        others, and is responsible for closing their connections.
         """
         self._accept()
         come = []
@@ -67,7 +70,9 @@ class JoinListener:
             try:
                 if (hello := read_hello(pipe, until)) is None:
                     continue
-                if hello.version == __version__:
+                if not self._token.admits(hello.token):
+                    reply_and_close(pipe, Refusal(f"this client does not have the run's token. {REMEDY}"))
+                elif hello.version == __version__:
                     come.append((pipe, hello))
                 else:
                     why = (
@@ -82,6 +87,7 @@ class JoinListener:
     def close(self) -> None:
         for pipe in self.pending:
             pipe.close()
+        self._token.close()
         self.listener.close()
 
     def _accept(self) -> None:

@@ -39,7 +39,6 @@ RANDOM_MEMBERS = range(10**7, 10**8)
 class Swarm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What a gossip peer needs in order to reach the others, keep a run folder, and admit peers itself."""
 
-    token: str  # see LinkSpec.token
     plan: Plan
     origin: Origin
     step: int
@@ -108,6 +107,7 @@ class JoinOffer:
     name: str
     present: Callable[[], int]
     swarm: Swarm | None = None
+    token: str = ""  # see LinkSpec.token
 
 
 class JoinServer:
@@ -213,7 +213,8 @@ class JoinServer:
             members=(joined.member,),
             announced_host=pipe.sock.getpeername()[0] if swarm else "",
             insecure=offer.job.config.insecure,
-            token=swarm.token if swarm else "",
+            token=offer.token,
+            reconnects=swarm is not None,
             open_from=offer.first if swarm else None,
             addresses={m: (local_address if host in ANY_HOST else host, port) for m, (host, port) in addresses.items()},
         )
