@@ -230,8 +230,7 @@ def test_the_checkpoints_of_a_framework_are_private() -> None:
         subprocess.run([*launch, "--hub-token", TOKEN], check=True, timeout=200)
     assert [path.name for path in Path("run/recovery").glob("call-*")] == ["call-1"]
     assert Path("run/recovery").stat().st_mode & 0o777 == 0o700
-    assert holders("run") == holders("run/recovery") != {}
-    assert "call.json" not in holders("run")
+    assert not holders("run")
 
 
 # -- ports

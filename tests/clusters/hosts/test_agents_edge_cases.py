@@ -108,3 +108,18 @@ def test_resume_needs_neither_the_key_file_nor_the_current_directory_on_other_ho
     output_of(a.popen(["env", "--chdir=run", sys.executable, "-m", "weft", "resume", "."]))
     assert_equals_one_host(run.folder, "-w 2 --steps 60")
     assert_clean(*hosts)
+
+
+@pytest.mark.multiprocess
+@pytest.mark.hosts
+def test_the_copy_on_another_host_keeps_a_secret_private(hosts):
+    a, b, _ = hosts
+    a.path("task.py").write_text(TASK.read_text().replace('needs: str = ""', 'needs: str = "", hf_token: str = ""'))
+    run = Run(a, "--hosts a,b --steps 100 -t hf_token=made-up-0123456789", brake=True)
+    run.wait_until(lambda: run.events("copied"))
+    (copy,) = b.path().glob("state/weft/copies/*")
+    files = [path for path in copy.rglob("*.*") if path.is_file() and not path.name.startswith(".")]
+    holders = [path for path in files if b"made-up-0123456789" in path.read_bytes()]
+    assert [(path.name, path.stat().st_mode & 0o777) for path in holders] == [("secret-options.json", 0o600)]
+    run.finish()
+    assert_clean(*hosts)
