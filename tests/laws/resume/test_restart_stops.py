@@ -1,5 +1,6 @@
 """A restored run stops if it has lost state that matters, and only then."""
 
+import json
 import random
 import time
 
@@ -31,8 +32,9 @@ def saved_steps(folder):
     return sorted(int(path.name.split("-")[1]) for path in folder.glob("checkpoints/step-*"))
 
 
-def notes_of(task):
-    return " ".join(weft.explain(task, workers=2, steps=8, quiet=True, **JOB).notes)
+def notes_of(task, folder):
+    weft.run(task, workers=2, steps=1, run_dir=folder, **JOB)
+    return " ".join(json.loads((folder / "plan.json").read_text())["notes"])
 
 
 class CountsInGlobal(Plain):
@@ -225,6 +227,7 @@ def test_harmless_state_survives_a_kill(task, tmp_path):
 class Noisy(Plain):
     def __init__(self, source):
         self.source = source
+        self.depends_on_batch_division = source == "coin"  # the preflight may draw the same side several times
 
     def loss(self, model, batch):
         if self.source == "unseeded" and not UNSEEDED:
@@ -238,14 +241,14 @@ class Noisy(Plain):
 @allow_warnings("was repeated with a loss of", "The loss of a fixed batch")
 def test_a_random_loss_survives_a_kill_and_a_resume(source, tmp_path):
     task = f"{__name__}:Noisy"
-    job = KILLED | {"steps": 32, "save_every": 16, "faults": [kill(rank=1, step=22)]}
+    job = KILLED | {"steps": 32, "save_every": 16, "faults": [kill(rank=1, step=30)]}
     with weft.warm():
         weft.run(task, task_options={"source": source}, run_dir=tmp_path, **job)
         assert weft.resume(tmp_path, steps=34).steps == 34
 
 
-def test_the_plan_says_that_a_restart_would_stop():
+def test_the_plan_says_that_a_restart_would_stop(tmp_path):
     with weft.warm():
-        assert "The loss depends on CALLS" in notes_of(f"{__name__}:CountsInGlobal")
-        assert "hook <lambda> on model.0.weight, so a restart" in notes_of(PrunesAtOnce())
-        assert "restart" not in notes_of(RegistersIfMissing())
+        assert "The loss depends on CALLS" in notes_of(f"{__name__}:CountsInGlobal", tmp_path / "global")
+        assert "hook <lambda> on model.0.weight, so a restart" in notes_of(PrunesAtOnce(), tmp_path / "once")
+        assert "restart" not in notes_of(RegistersIfMissing(), tmp_path / "again")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from typing import Any, NamedTuple, cast
 
@@ -68,6 +68,7 @@ class StepFindings(NamedTuple):
     loss_writes: list[str]  # the attributes that the first call of the loss changed
     unsaved: str  # a warning if the step changes state that checkpoints omit
     is_random: bool  # the optimizer step samples random numbers
+    changed_variables: Sequence[Location] = ()  # the numbers in globals and class attributes that the step changed
 
 
 class PassFindings(NamedTuple):

@@ -183,7 +183,9 @@ class Passes:
         calls = GatherCalls(rows)
         self.operations.begin_pass()
         with (
-            isolated(trial.model, seed=None, attributes=trial.step.changed_attributes),
+            isolated(
+                trial.model, seed=None, attributes=[*trial.step.changed_attributes, *trial.step.changed_variables]
+            ),
             in_eval_mode(self.in_eval_mode),
             gathering(calls),
         ):

@@ -123,6 +123,7 @@ def try_training(
     with stepper.showing_update():
         unsaved_by_hook = try_after_update(task, model, optimizer, pattern, hooks)
         restart_findings = restart.finish(step.batch, pattern.workload.divides_optimizer(request.config.workers))
+    findings = findings._replace(changed_variables=restart.changed_variables())
     if findings.loss_writes and pattern.capabilities.is_elastic:
         restart_findings = restart_findings._replace(has_stateful_loss=restart.is_loss_stateful(step.batch))
     evaluation, gathers = try_evaluation(request, setup, batches, step)

@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
-from weft.engine.attributes.attribute_state import AttributeState
+from weft.engine.attributes.attribute_state import AttributeState, Location
 from weft.engine.attributes.registered_hooks import HOOK_REMEDY, RegisteredHooks, describe_hooks
 from weft.engine.attributes.state_warnings import divided_optimizer_warning
 from weft.engine.checks.trial_pass import trial_pass
@@ -85,9 +85,15 @@ class RestartProbe:
                     return True
         return False
 
+    def changed_variables(self) -> list[Location]:
+        return [Location(node.path, node.holder, node.keys[-1]) for node in self._changed_numbers()]
+
+    def _changed_numbers(self) -> list[Node]:
+        return [node for node in self.numbers if children_of(node.holder).get(node.keys[-1], node.value) != node.value]
+
     def _variables_in_loss(self, batch: Any) -> list[str]:
         """Return the changed numbers, if the loss is another one with their first values."""
-        changed = [node for node in self.numbers if value_of(node) != node.value]
+        changed = self._changed_numbers()
         if not changed or self.has_state:  # its state_dict may hold them
             return []
 
@@ -136,8 +142,3 @@ def differs(loss: float, other: float) -> bool:
 def state_of(generator: Any) -> Any:
     with suppress(NotImplementedError):  # the operating system's generator has no state
         return generator_state(generator)
-
-
-def value_of(node: Node) -> Any:
-    holder = node.holder
-    return (vars(holder) if isinstance(holder, type) else children_of(holder)).get(node.keys[-1], node.value)
