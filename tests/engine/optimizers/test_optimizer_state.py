@@ -2,20 +2,30 @@
 
 from __future__ import annotations
 
+import sys
+from functools import partial
 from typing import Any
 
 import pytest
 import torch
+from tests.support.models.optimizer_states import Counting as CountingSteps
+from tests.support.models.optimizer_states import Nested, Quantized, sgd_with_momentum_in
+from tests.support.state_equality import assert_same
 from torch import nn
 
+from weft.engine.checks.restored_state import verify_optimizer
 from weft.engine.optimizers.optimizer_state import (
     load_optimizer_state_by_name,
     mean_state,
     optimizer_state_by_name,
+    state_bytes,
 )
+from weft.engine.optimizers.state_dtypes import adopt_dtypes
 from weft.engine.state.training_state import load_chain
 from weft.engine.update import Transform, Update
 from weft.errors import CheckpointError
+from weft.resilience.checkpoint.state import decode, encode
+from weft.verification import Verifier
 
 
 def params(*names: str) -> dict[str, nn.Parameter]:
@@ -59,6 +69,113 @@ def test_other_groups_are_refused() -> None:
 def test_the_mean_of_states() -> None:
     states = [{"state": {"a": {"step": torch.tensor(3.0), "exp_avg": torch.tensor([x])}}, "param_groups": []} for x in (1.0, 2.0)]  # fmt: skip
     assert mean_state(states)["state"]["a"] == {"step": torch.tensor(3.0), "exp_avg": torch.tensor([1.5])}
+
+
+# -- state in other dtypes, in containers and in tensor subclasses
+
+
+class Upcasting(Nested):
+    """Casts its state back after torch has rounded it, as optimizers for mixed precision do."""
+
+    def load_state_dict(self, state):
+        super().load_state_dict(state)
+        for entries in self.state.values():
+            entries["moments"][1] = entries["moments"][1].half()
+
+
+class OwnLoader(Nested):
+    """Casts like torch, but calls no hooks."""
+
+    def load_state_dict(self, state):
+        for index, p in enumerate(self.param_groups[0]["params"]):
+            entries = state["state"][index]
+            self.state[p] = entries | {"moments": [each.to(p.dtype) for each in entries["moments"]]}
+
+
+def train(optimizer: torch.optim.Optimizer, own: dict[str, nn.Parameter], steps: range) -> None:
+    for step in steps:
+        for p in own.values():
+            p.grad = (p.detach() + step + 0.1).sin()
+        optimizer.step()
+
+
+def saved_after_training(make, dtype=torch.bfloat16):
+    own = {"a": nn.Parameter(torch.linspace(0, 1, 64, dtype=dtype))}
+    optimizer = make(own.values())
+    train(optimizer, own, range(3))
+    tree, tensors = encode("state", optimizer_state_by_name(optimizer, own))
+    return optimizer, own, decode(tree, {name: tensor.clone() for name, tensor in tensors.items()})
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        partial(sgd_with_momentum_in, torch.float32),
+        torch.optim.NAdam,
+        Nested,
+        Upcasting,
+        OwnLoader,
+        CountingSteps,
+        Quantized,
+    ],
+)
+def test_a_loaded_optimizer_continues_like_the_original(make) -> None:
+    original, before, saved = saved_after_training(make)
+    after = {"a": nn.Parameter(before["a"].detach().clone())}
+    loaded = make(after.values())
+    load_optimizer_state_by_name(loaded, after, saved)
+    assert_same(optimizer_state_by_name(loaded, after), optimizer_state_by_name(original, before))
+    train(original, before, range(3, 9))
+    train(loaded, after, range(3, 9))
+    assert torch.equal(after["a"], before["a"])
+
+
+def test_a_class_that_a_checkpoint_names_is_not_imported() -> None:
+    optimizer, own, saved = saved_after_training(Quantized)
+    saved["state"]["a"]["moment"]["tensor subclass"] = "this.Zen"
+    with pytest.raises(CheckpointError, match=r"Quantized, which contains tensors of the class this\.Zen"):
+        load_optimizer_state_by_name(optimizer, own, saved)
+    assert "this" not in sys.modules
+
+
+@pytest.mark.parametrize(
+    ("make", "key", "dtype"),
+    [
+        (torch.optim.Adam, "exp_avg", torch.bfloat16),
+        (partial(sgd_with_momentum_in, torch.float32), "momentum_buffer", torch.float32),
+    ],
+)
+def test_only_state_without_a_dtype_of_its_own_follows_a_changed_model(make, key, dtype) -> None:
+    original, before, saved = saved_after_training(make, torch.float32)
+    after = {"a": nn.Parameter(before["a"].detach().bfloat16())}
+    loaded = make(after.values())
+    adopt_dtypes(saved, before, loaded, after)
+    load_optimizer_state_by_name(loaded, after, saved)
+    assert_same(loaded.state[after["a"]][key], original.state[before["a"]][key].to(dtype))
+
+
+@pytest.mark.parametrize(
+    ("live", "outcome"),
+    [
+        ([torch.ones(2), "sum"], "checked"),
+        ([torch.ones(2).bfloat16(), "sum"], "differed"),  # the values are equal
+        ([torch.ones(2).double(), "sum"], "differed"),
+        ([torch.ones(2), "mean"], "differed"),
+    ],
+)
+def test_the_check_of_a_restore_sees_a_changed_dtype(monkeypatch, live, outcome) -> None:
+    outcomes = []
+    verifier = Verifier(print)
+    monkeypatch.setattr(verifier, "passed", lambda *_: outcomes.append("checked"))
+    monkeypatch.setattr(verifier, "mismatch", lambda *_, **__: outcomes.append("differed"))
+    verify_optimizer(verifier, {"state": {"a": {"x": live}}}, {"state": {"a": {"x": [torch.ones(2), "sum"]}}})
+    assert outcomes == [outcome]
+
+
+@pytest.mark.parametrize(("make", "nbytes"), [(Nested, 2 * 64 * 2), (Quantized, 64 + 2)])
+def test_the_memory_of_state_includes_its_parts(make, nbytes) -> None:
+    optimizer, _, _ = saved_after_training(make)
+    assert state_bytes(list(optimizer.state.values())) == nbytes
 
 
 # -- chains of another length

@@ -259,13 +259,6 @@ class Stepped(Of):
         return self.kind_of_step(params)
 
 
-class KeepsList(torch.optim.SGD):
-    def step(self, closure: Any = None) -> Any:
-        for p in (p for group in self.param_groups for p in group["params"]):
-            self.state[p].setdefault("seen", []).append(p.grad)
-        return super().step(closure)
-
-
 class Bounded(torch.optim.SGD):
     """Bounds the norm of all gradients together in its step."""
 
@@ -362,7 +355,6 @@ BAD: dict[str, tuple[weft.Task, Pattern, int, type[WeftError], str]] = {
     "a penalty, in tensors": (Penalised(lambda: Mlp(16)), T2, 2, Incompatible, "in a weight penalty. Use --pattern sharded"),
     "an optimizer": (Stepped(Row, torch.optim.Adafactor), Sharded(), 2, Incompatible, "Adafactor needs full parameters.*an elementwise optimizer"),
     "an optimizer, in tensors": (Stepped(lambda: Mlp(16), torch.optim.Adafactor), T2, 2, Incompatible, "Adafactor needs full parameters"),
-    "an optimizer's notes": (Stepped(Row, KeepsList), P2, 2, Incompatible, "KeepsList stores a list as 'seen' in its per-parameter state.*under its own key"),
     "a norm of all gradients": (Stepped(Row, lambda params: Bounded(params, lr=0.1)), P2, 2, Incompatible, "Bounded uses the gradients of all parameters together.*-o clip_norm="),
     "a rate made of all gradients": (Stepped(Row, FollowsGradients), P2, 2, Incompatible, "FollowsGradients uses the gradients of all parameters together"),
     "a script": (Of(lambda: torch.jit.script(Mlp(8))), Sharded(), 2, Incompatible, "Of.model returns a model compiled by torch.jit.*Return the model without"),

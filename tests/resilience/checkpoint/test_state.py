@@ -54,7 +54,7 @@ text = st.text(max_size=5) | st.sampled_from(["$tensor", "$tuple", "__metadata__
 scalars = st.none() | st.booleans() | st.integers() | st.integers(-(2**70), 2**70) | st.floats() | text
 keys = text | st.integers()
 states = st.recursive(
-    scalars | tensors(),
+    scalars | tensors() | st.sampled_from([torch.Size(), torch.Size([2, 3]), torch.bfloat16]),
     lambda children: (
         st.lists(children, max_size=4)
         | st.lists(children, max_size=4).map(tuple)
@@ -192,8 +192,8 @@ itself.append(itself)
         ({1, 2}, "a set"),
         (np.zeros(3), "a ndarray"),
         (np.float32(1), "a float32"),
-        (torch.Size([1]), "a Size"),
-        (torch.float32, "a dtype"),
+        (torch.device("cpu"), "a device"),
+        (torch.qint8, "a dtype"),
         ({(1, 2): 3}, "a key of type tuple"),
         ({True: 3}, "a key of type bool"),
         (torch.empty(2, dtype=torch.float8_e4m3fnuz), "torch.float8_e4m3fnuz"),

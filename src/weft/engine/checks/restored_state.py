@@ -30,17 +30,22 @@ def verify_weights(verifier: Verifier, live: Mapping[str, Any], saved: Mapping[s
     )
 
 
-def verify_optimizer(
-    verifier: Verifier, live: Mapping[str, Any], saved: Mapping[str, Any], may_round: bool = False
-) -> None:
-    """Compare two results of ``optimizer_state_by_name``. The optimizer may have added entries of its own."""
+def verify_optimizer(verifier: Verifier, live: Mapping[str, Any], saved: Mapping[str, Any]) -> None:
+    """Compare the values and dtypes of two results of ``optimizer_state_by_name``, or of two state dicts.
+
+    The optimizer may have added entries of its own, and converted its step count.
+    """
     differing = []
     for name, entries in saved["state"].items():
+        if not isinstance(entries, Mapping):  # it belongs to no parameter
+            if not is_restored(live["state"].get(name), entries):
+                differing.append(name)
+            continue
         live_entries = live["state"].get(name, {})
         differing += [
             f"{key} of {name}"
             for key, value in entries.items()
-            if not is_restored(live_entries.get(key), value, may_round)
+            if not is_restored(live_entries.get(key), value, may_round=key == "step")
         ]
     if not differing:
         verifier.passed(Check.RESTORED_OPTIMIZER)
@@ -54,13 +59,18 @@ def verify_optimizer(
 
 
 def is_restored(live: Any, saved: Any, may_round: bool = False) -> bool:
-    """Return False if the part of a value that this process holds differs from that part of ``saved``."""
+    """Return False if the part of a value that this process holds differs from that part of ``saved``.
+
+    With ``may_round``, a tensor may have been cast to another dtype.
+    """
     if isinstance(live, str) and live == LARGE:  # rank 0 has gathered it
         return True
     if isinstance(saved, list | tuple):
         return isinstance(live, list | tuple) and len(live) == len(saved) and all(map(is_restored, live, saved))
     if isinstance(saved, Mapping):
         return isinstance(live, Mapping) and all(is_restored(live.get(key), saved[key]) for key in saved)
+    if isinstance(saved, str | torch.dtype):
+        return bool(live == saved)
     if not isinstance(saved, Tensor | StoredTensor):
         return saved is None or (live is not None and not differs_as_number(live, saved))
     return is_tensor_restored(live, saved, may_round)
@@ -75,12 +85,11 @@ def is_tensor_restored(live: Any, saved: Tensor | StoredTensor, may_round: bool)
     part = live.local if isinstance(live, Slice) else live.detach()
     if part.is_meta or not part.numel():  # another stage or shard holds it
         return True
+    if part.dtype != saved.dtype and not may_round:
+        return False
     offsets = live.offsets if isinstance(live, Slice) else (0,) * part.dim()
     expected = read_region(saved, offsets, part.shape)
-    dtype = part.dtype
-    if not may_round and dtype != expected.dtype:
-        dtype = torch.promote_types(dtype, expected.dtype)
-    return have_equal_values(part.to("cpu", dtype), expected.to("cpu", dtype))
+    return have_equal_values(part.cpu(), expected.to("cpu", part.dtype))
 
 
 def differs_as_number(live: Any, saved: Any) -> bool:

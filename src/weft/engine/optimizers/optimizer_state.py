@@ -5,29 +5,37 @@ Unlike torch's numeric indices, names stay valid if a resumed run orders or spli
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any
 
 import torch
 from torch import nn
+from torch.utils._pytree import KeyPath, keystr, tree_leaves, tree_map_only, tree_map_with_path
 
 from weft.comm.complex_values import double_of, is_continuous
 from weft.engine.inspection.object_parts import inspectable_children
 from weft.engine.model.memory_layout import in_layout_of
 from weft.engine.model.saved_tensors import place_like
-from weft.engine.optimizers.elementwise_optimizers import PER_PARAMETER, is_per_element
-from weft.errors import CheckpointError, Incompatible
-from weft.resilience.checkpoint.state import encode
+from weft.engine.optimizers.elementwise_optimizers import PER_PARAMETER
+from weft.engine.optimizers.state_dtypes import load_exactly
+from weft.engine.optimizers.tensor_subclasses import flatten_subclasses, rebuild_subclasses
+from weft.errors import CheckpointError
+from weft.resilience.checkpoint.state import DTYPE_OF, Json, Slice, decode_with, encode
 from weft.resilience.checkpoint.stored_tensor import StoredMean, StoredTensor
 from weft.utils.dtype_names import dtype_name
+
+#: Stands for a parameter's name in the entries of ``optimizer.state`` that belong to no parameter, such as a counter.
+NO_PARAMETER = "the whole optimizer"
 
 
 def optimizer_state_by_name(optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter]) -> dict[str, Any]:
     names = {id(p): n for n, p in params.items()}
     state = optimizer.state_dict()
     order = [names[id(p)] for g in optimizer.param_groups for p in g["params"]]
-    states = {order[i]: s for i, s in state["state"].items()}
+    states = {order[i]: s for i, s in state["state"].items() if isinstance(i, int)}
+    if unowned := {key: value for key, value in state["state"].items() if not isinstance(key, int)}:
+        states[NO_PARAMETER] = unowned
     for k, inner in enumerate(inner_optimizers(optimizer)):
         for p, entries in inner.state.items():
             if entries and id(p) in names and entries is not optimizer.state.get(p):
@@ -37,7 +45,13 @@ def optimizer_state_by_name(optimizer: torch.optim.Optimizer, params: Mapping[st
         {k: v for k, v in g.items() if k != "params"} | {"params": [order[i] for i in g["params"]]}
         for g in state["param_groups"]
     ]
-    return custom_entries(state)[0] | {"state": states, "param_groups": groups}
+    return custom_entries(state)[0] | {"state": flatten_subclasses(states), "param_groups": groups}
+
+
+def state_bytes(state: Any) -> int:
+    """Return the memory of the tensors in nested optimizer state."""
+    tensors = (each for each in tree_leaves(flatten_subclasses(state)) if isinstance(each, torch.Tensor))
+    return sum(each.numel() * each.itemsize for each in tensors)
 
 
 def options_of(optimizer: torch.optim.Optimizer) -> list[dict[str, Any]]:
@@ -53,12 +67,13 @@ def custom_entries(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]
     saved = {}
     lost = []
     for key in state.keys() - {"state", "param_groups"}:
+        value = flatten_subclasses(state[key])
         try:
-            encode(f"the optimizer's state_dict()[{key!r}]", state[key])
+            encode(f"the optimizer's state_dict()[{key!r}]", value)
         except CheckpointError as error:
             lost.append(error.message)
         else:
-            saved[key] = state[key]
+            saved[key] = value
     return saved, lost
 
 
@@ -80,7 +95,10 @@ def inner_optimizers(optimizer: torch.optim.Optimizer) -> list[torch.optim.Optim
 
 
 def mean_state(states: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Average the workers' optimizer states. Values that are not floating-point tensors come from the first worker."""
+    """Average the floating-point tensors of the workers' optimizer states.
+
+    Other values come from the first worker. That includes lists and tensor subclasses, whose parts belong together.
+    """
     joined = dict(states[0])
     joined["state"] = {
         name: {key: _mean([s["state"][name][key] for s in states if name in s["state"]]) for key in first}
@@ -112,20 +130,19 @@ def load_optimizer_state_by_name(
         dict(group) | {"params": [position[name] for name in members]}
         for group, members in zip(state["param_groups"], group_names, strict=True)
     ]
-    states = {name: _state_in_layout_of(each, params[name]) for name, each in state["state"].items()}
-    outer = {n: {k: v for k, v in s.items() if not k.startswith(INNER)} for n, s in states.items()}
+    owned = dict(state["state"])
+    unowned = owned.pop(NO_PARAMETER, {})
+    states = {name: _state_in_layout_of(each, params[name]) for name, each in owned.items()}
+    outer = {n: {k: v for k, v in s.items() if not str(k).startswith(INNER)} for n, s in states.items()}
     inner = inner_optimizers(optimizer)
     shared = _shared_groups(optimizer, inner)
 
     current = optimizer.state_dict()
     device = next((p.device for p in params.values()), torch.device("cpu"))
     # torch moves only the per-parameter state to the parameters' device.
-    rest = place_like(dict(state) | {"state": {}, "param_groups": groups}, current, device)
-    optimizer.load_state_dict(  # custom entries that the checkpoint lacks keep their initial values
-        current | rest | {"state": {position[n]: s for n, s in outer.items() if s or not state["state"][n]}}
-    )
-    if not type(optimizer).__module__.startswith("torch."):
-        _restore_dtypes(optimizer, params, outer)
+    rest = place_like(dict(state) | {"state": unowned, "param_groups": groups}, current, device)
+    rest["state"] = rest["state"] | {position[n]: s for n, s in outer.items() if s or not owned[n]}
+    load_exactly(optimizer, current | rest)  # custom entries that the checkpoint lacks keep their initial values
 
     # Loading has created new group dicts, but a nested optimizer may share the old ones.
     for each, k, number in shared:
@@ -164,20 +181,6 @@ def _shared_groups(
     return shared
 
 
-def _restore_dtypes(
-    optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], saved: Mapping[str, Mapping[str, Any]]
-) -> None:
-    """Undo torch's cast of all state to its parameter's dtype, which would round float32 copies of bfloat16 weights."""
-    for name, entries in saved.items():
-        state = optimizer.state.get(params[name], {})
-        for key, value in entries.items():
-            loaded = state.get(key)
-            if isinstance(value, torch.Tensor) and isinstance(loaded, torch.Tensor):
-                was_cast = loaded.dtype == params[name].dtype and loaded.dtype != value.dtype
-                if was_cast and key != "step":
-                    state[key] = value.to(loaded.device, copy=True)
-
-
 def _state_in_layout_of(state: Mapping[str, Any], param: nn.Parameter) -> dict[str, Any]:
     """Give the state's elementwise tensors the layout of ``param``. A checkpoint may have a different layout."""
     result = dict(state)
@@ -196,69 +199,56 @@ def _load_inner(
 ) -> None:
     """Load a nested optimizer's state. Parameters with no saved entry share the outer optimizer's state."""
     for group, p in ((g, p) for g in inner.param_groups for p in g["params"] if id(p) in names):
-        entries = {k.removeprefix(prefix): v for k, v in saved.get(names[id(p)], {}).items() if k.startswith(prefix)}
+        entries = {
+            k.removeprefix(prefix): v for k, v in saved.get(names[id(p)], {}).items() if str(k).startswith(prefix)
+        }
         if entries:
             on_cpu = () if group.get("fused") or group.get("capturable") else ("step",)  # as in torch's optimizers
-            inner.state[p] = {
-                k: v.to("cpu" if k in on_cpu else p.device, copy=True) if isinstance(v, torch.Tensor) else v
-                for k, v in entries.items()
-            }
+            copies = {k: _copy_to("cpu" if k in on_cpu else p.device, v) for k, v in entries.items()}
+            inner.state[p] = rebuild_subclasses(copies, inner, p.device)
         elif p in outer.state:
             inner.state[p] = outer.state[p]
 
 
+def _copy_to(device: torch.device | str, state: Any) -> Any:
+    return tree_map_only(torch.Tensor, lambda tensor: tensor.to(device, copy=True), state)
+
+
 # -- describing a parameter's state to other ranks
 
-LARGE = "as large as the parameter"
+LARGE = "as large as the parameter"  # stands for a tensor that another rank has gathered
 
 
-def describe_state(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Summarize one parameter's optimizer state so that it can be sent to other ranks.
+def describe_state(state: Mapping[str, Any]) -> tuple[Json, dict[str, torch.Tensor]]:
+    """Return a description of one parameter's optimizer state to send to other ranks, and the tensors that it omits.
 
-    Tensors with the parameter's shape are replaced by the placeholder ``LARGE``, and scalar tensors by their value and
-    dtype.
-    """
-    return {key: LARGE if is_per_element(key, value) else plain(value) for key, value in state.items()}
-
-
-def shapes(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Summarize one parameter's optimizer state, giving only the shape and dtype of each tensor.
-
+    Of those tensors, the description has the key, the shape and the dtype. A key is like ``exp_avg`` or ``factors[0]``.
     Scalars such as the step count keep their values.
     """
-    return {
-        key: {"shape": list(value.shape), "dtype": dtype_name(value.dtype)}
-        if isinstance(value, torch.Tensor) and (value.dim() or key not in PER_PARAMETER)
-        else plain(value)
-        for key, value in state.items()
-    }
+    omitted = {}
+
+    def describe(path: KeyPath, value: Any) -> Any:
+        if not isinstance(value, torch.Tensor):
+            return value
+        entry: Any = path[0]
+        key = f"{entry.key}{keystr(path[1:])}"
+        if key in PER_PARAMETER and not value.dim():
+            return torch.tensor(value.item(), dtype=value.dtype)  # it may be a DTensor
+        omitted[key] = value
+        return Slice(key, value.shape, value, offsets=(), ranks=())
+
+    tree, scalars = encode("the optimizer's state", tree_map_with_path(describe, state))
+    return [tree, {name: [each.tolist(), dtype_name(each.dtype)] for name, each in scalars.items()}], omitted
 
 
-#: The types of optimizer state that can be sent to other workers.
-SENDABLE = torch.Tensor | int | float | str | None
+def described_state(description: Json, provide: Callable[[str, list[int], torch.dtype], Any]) -> dict[str, Any]:
+    """Rebuild a state from its description, with ``provide(key, shape, dtype)`` in place of each omitted tensor."""
+    tree, scalars = description
 
+    def load(node: Json) -> Any:
+        if "$sliced" in node:
+            return provide(node["$sliced"], node["shape"], DTYPE_OF[node["dtype"]])
+        value, dtype = scalars[node["$tensor"]]
+        return torch.tensor(value, dtype=getattr(torch, dtype))
 
-def check_state(optimizer: torch.optim.Optimizer) -> None:
-    """Raise Incompatible if the optimizer's state contains anything but tensors and plain values."""
-    for state in optimizer.state.values():
-        for key, value in state.items():
-            if not isinstance(value, SENDABLE):
-                raise Incompatible(
-                    f"{type(optimizer).__name__} stores a {type(value).__name__} as {key!r} in its per-parameter "
-                    "state, but patterns that split the model can save only tensors and plain values (numbers, "
-                    "strings, None). Store each tensor under its own key, or use --pattern allreduce."
-                )
-
-
-def plain(value: Any) -> Any:
-    if not isinstance(value, SENDABLE):  # it was added after the first step, which ``check_state`` inspected
-        raise Incompatible(
-            f"The optimizer stores a {type(value).__name__} for a parameter, but patterns that split the model can "
-            "save only tensors and plain values. Store each tensor under its own key, or use --pattern allreduce."
-        )
-    return [value.item(), dtype_name(value.dtype)] if isinstance(value, torch.Tensor) else value
-
-
-def scalar(kind: Any) -> Any:
-    """Convert a value that ``plain`` returned back into optimizer state."""
-    return torch.tensor(kind[0], dtype=getattr(torch, kind[1])) if isinstance(kind, list) else kind
+    return dict(decode_with(tree, load))

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
 from torch import nn
+from torch.utils._pytree import tree_map_only
 
 from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.attributes.state_warnings import unsavable_state_warning
@@ -16,15 +17,22 @@ from weft.engine.inspection.object_parts import inspectable_children
 from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, Traversal, children, is_opaque
 from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.model.parameters import describe_foreign_parameter
-from weft.engine.optimizers.combined_optimizer import CombinedOptimizer
+from weft.engine.optimizers.combined_optimizer import CombinedOptimizer, parts_of
 from weft.engine.optimizers.elementwise_optimizers import has_hooks
 from weft.engine.optimizers.optimizer_modes import has_modes
-from weft.engine.optimizers.optimizer_state import custom_entries, inner_optimizers
+from weft.engine.optimizers.optimizer_state import (
+    NO_PARAMETER,
+    custom_entries,
+    inner_optimizers,
+    optimizer_state_by_name,
+)
 from weft.engine.optimizers.parameter_replacement import foreign_parameters_message
+from weft.engine.optimizers.tensor_subclasses import rebuild_subclasses
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.learning_rates import DryRun, RunLength
 from weft.engine.training.compressed_buffers import momentum_of, set_momentum
-from weft.errors import Incompatible, TaskError
+from weft.errors import CheckpointError, Incompatible, TaskError
+from weft.resilience.checkpoint.state import encode
 from weft.task import Parameters, PerEpoch, Task
 
 
@@ -123,6 +131,34 @@ def check_between_steps(
             f"{kind.__name__}.zero_grad leaves a gradient in parameter {left!r}, but Weft clears all gradients before "
             "each step. To carry values over to the next step, store them in optimizer.state."
         )
+
+
+def check_savable(
+    optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], pattern: Pattern, classes: Sequence[type]
+) -> None:
+    """Raise an error if a checkpoint could not save or restore the optimizer's state. Call this after one step.
+
+    ``classes`` are the tensor subclasses that existed before that step, which a resumed worker has too.
+    """
+    name = " and ".join(type(part).__name__ for part in parts_of(optimizer))
+    state = optimizer_state_by_name(optimizer, params)
+    if pattern.workload.trains_copies:  # a client's state ends with its round
+        state["state"] = {}
+    if NO_PARAMETER in state["state"] and pattern.capabilities.splits_model:
+        raise Incompatible(
+            f"{name} stores {next(iter(state['state'][NO_PARAMETER]))!r} in its state without a parameter, which "
+            "patterns that split the model cannot save. Store it in a parameter group, or use --pattern allreduce."
+        )
+
+    # The state of a parameter that the preflight has not built has no values.
+    state = tree_map_only(torch.Tensor, lambda each: torch.empty(0) if each.is_meta else each, state)
+    try:
+        encode(f"the state of {name}", state)
+        for owner, entries in state["state"].items():
+            device = params[owner].device if owner in params else torch.device("cpu")
+            rebuild_subclasses(entries, optimizer, device, classes)
+    except CheckpointError as error:
+        raise TaskError(error.message) from error
 
 
 def check_without_optimizer(task: Task, model: nn.Module, batch: Any, before: Mapping[str, Any]) -> None:

@@ -13,6 +13,8 @@ from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.checks.trial_pass import trial_pass
 from weft.engine.inspection.fingerprints import checksum, sampled
 from weft.engine.inspection.rng_state import preserve_cpu_rng, seed_everything
+from weft.engine.optimizers.state_dtypes import load_exactly
+from weft.engine.optimizers.tensor_subclasses import flatten_subclasses
 from weft.engine.pattern import Pattern
 from weft.errors import Incompatible
 from weft.task import Task
@@ -64,12 +66,12 @@ class StepInputs:
         remembered = self.attributes.state()[0]
         values = {n: p.detach().clone() for n, p in self.stepped.items()}
         grads = {n: p.grad for n, p in self.stepped.items()}
-        state = copy.deepcopy(self.optimizer.state_dict())
+        state = copy.deepcopy(flatten_subclasses(self.optimizer.state_dict()))
 
         def after(loss: Callable[[], Any]) -> list[int]:
             """Call ``loss``, step the optimizer, and return checksums of the parameters."""
             self.attributes.load(remembered)
-            self.optimizer.load_state_dict(copy.deepcopy(state))
+            load_exactly(self.optimizer, copy.deepcopy(state))
             self._set(values, grads)
             seed_everything(0)
             loss()

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor
 
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
+from weft.engine.optimizers.optimizer_state import state_bytes
 from weft.engine.step.step_timer import synchronized_time
 
 PART_BYTES = 16 << 20  # of parameters that are stepped together
@@ -96,8 +97,7 @@ class TrialOptimizer:
         return [p for group in self.optimizer.param_groups for p in group["params"]]
 
     def _count_state(self) -> None:
-        for state in self.optimizer.state.values():
-            self.state_bytes += sum(t.numel() * t.itemsize for t in state.values() if isinstance(t, Tensor))
+        self.state_bytes += state_bytes(list(self.optimizer.state.values()))
 
 
 def with_elements(state: dict[str, Any], tensor: Tensor) -> dict[str, Any]:

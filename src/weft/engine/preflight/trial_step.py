@@ -27,13 +27,15 @@ from weft.engine.model.parameters import (
 )
 from weft.engine.model.running_buffers import BufferWriteDetector
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
-from weft.engine.optimizers.optimizer_state import check_state, options_of
+from weft.engine.optimizers.optimizer_state import options_of
+from weft.engine.optimizers.tensor_subclasses import known_subclasses
 from weft.engine.pattern import Pattern
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.backward import first_backward, recording_gradient_order
 from weft.engine.preflight.optimizer import (
     StepSideEffects,
     check_between_steps,
+    check_savable,
     unsaved_state_warning,
 )
 from weft.engine.preflight.outcome import PASSED, Failed, Outcome
@@ -294,14 +296,14 @@ class TrialStep:
         loss_writes = self.attributes.changed()
         pointers = {n: p.data_ptr() for n, p in used.items()}
         rng_before = random_state(used.values())
+        classes = known_subclasses()
         self._step_optimizer()
 
         is_random = random_state(used.values()) != rng_before
+        check_savable(self.optimizer, self.params, self.pattern, classes)
         if step_watcher is not None:
             step_watcher.check(self.pattern)
         unsaved = unsaved_state_warning(self.attributes, has_declared_state)
-        if self.pattern.capabilities.splits_model:
-            check_state(self.optimizer)
         changed_attributes = [each for each in self.attributes.places() if each.path.startswith(("self.", "model."))]
         reassigns = describe_moved_parameter(f"Each step of {self.optimizer_name}", used, pointers)
         return UpdateFindings(

@@ -14,16 +14,18 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator, Mapping, Sequence
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves
 
 from weft.comm.link import Link, all_gather_object
 from weft.engine.gradients.flat_buffers import FlatBuffers, flat_buffer, movable, owns_storage
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks, is_per_element
-from weft.engine.optimizers.optimizer_state import LARGE, describe_state, optimizer_state_by_name, scalar
+from weft.engine.optimizers.optimizer_state import LARGE, describe_state, described_state, optimizer_state_by_name
 from weft.engine.step.exchange import SWITCH
 from weft.engine.training.gradient_all_reduce import GradientAllReduce, StepChecks
 from weft.engine.training.replica import Replica
@@ -73,10 +75,25 @@ def _why_not_sliceable(
         return f"{type(optimizer).__name__} is not known to be elementwise, unlike PyTorch's {known}"
     if has_hooks(optimizer):
         return f"{type(optimizer).__name__} has hooks, which would see only a slice of the parameters"
+    if not all(_is_sliceable(state, p) for p, state in optimizer.state.items()):
+        return f"the state of {type(optimizer).__name__} has tensors that cannot be divided like their parameters"
     for each in (schedule, *getattr(schedule, "_schedulers", ())):
         if each is not None and not type(each).step.__module__.startswith("torch."):
             return f"{type(each).__name__} has a custom step(), which might write to parameters"
     return ""
+
+
+def _is_sliceable(state: Any, param: Any) -> bool:
+    """Return True if ``slice_state`` can divide an entry of ``optimizer.state``, to which the task may have added."""
+    if not isinstance(param, Tensor):
+        return False
+    for key, value in state.items():
+        if is_per_element(key, value):
+            if type(value) is not Tensor or value.shape != param.shape:
+                return False
+        elif not isinstance(value, Tensor) and any(isinstance(each, Tensor) for each in tree_leaves(value)):
+            return False
+    return True
 
 
 class Slice(NamedTuple):
@@ -155,22 +172,38 @@ class SharedBuffers(FlatBuffers):
         link.traffic.busy_s += time.perf_counter() - begun
         link.traffic.bytes_sent += link.world * self.sums[0].nbytes
 
-    def whole(self, link: Link, parts: Mapping[str, Tensor]) -> Tensor | None:
-        """Gather every rank's slice of the gradients, or of an optimizer state, into one flat tensor on rank 0.
+    def whole(self, link: Link) -> Tensor | None:
+        """Gather every rank's slice of the gradients into one flat tensor on rank 0.
 
         All ranks must call this method. Ranks other than 0 return None.
-
-        Args:
-            parts: This rank's slices of the data to gather, by parameter name. They are passed through the gradient
-                buffer, which overwrites the gradients. If the dict is empty, the gradients are gathered.
         """
-        for name, tensor in parts.items():
-            self.slices[name].grad.copy_(tensor)
         link.barrier()
         pieces = zip(self.all_grads, self.bounds, self.bounds[1:], strict=False)
         gathered = torch.cat([grads[a:b] for grads, a, b in pieces]) if link.rank == 0 else None
         link.barrier()
         return gathered
+
+    def whole_state(self, link: Link, parts: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor | None:
+        """Gather an optimizer state of ``dtype`` like ``whole``. ``parts`` holds this rank's slices by parameter name.
+
+        The state's bytes pass through the gradient buffer, which overwrites the gradients. A dtype that is wider than
+        that of the gradients takes several passes.
+        """
+        width = min(dtype.itemsize, self.shared.itemsize)
+        columns = []
+        for start in range(0, dtype.itemsize, width):
+            for name, tensor in parts.items():
+                _element_bytes(self.slices[name].grad)[:, :width] = _element_bytes(tensor)[:, start : start + width]
+            if (flat := self.whole(link)) is not None:
+                columns.append(_element_bytes(flat)[:, :width])
+        if not columns:
+            return None
+        joined = torch.cat(columns, dim=1) if len(columns) > 1 else columns[0].contiguous()
+        return joined.view(dtype).view(-1)
+
+
+def _element_bytes(flat: Tensor) -> Tensor:
+    return flat.detach().view(torch.uint8).view(-1, flat.itemsize)  # (elements, bytes)
 
 
 class SharedStepAllReduce(GradientAllReduce):
@@ -236,7 +269,7 @@ class SharedStepAllReduce(GradientAllReduce):
 
     def whole(self, update: Update) -> Iterator[tuple[str, Tensor]]:
         """Yield the full averaged gradients on rank 0. They are read from shared memory, not from ``update``."""
-        flat = self.flat.whole(self.link, {})
+        flat = self.flat.whole(self.link)
         if flat is None:
             return
         for name, start in self.flat.starts.items():
@@ -259,22 +292,23 @@ class SharedStepAllReduce(GradientAllReduce):
         All ranks must call this. Only rank 0 receives the full tensors.
         """
         local_state = optimizer_state_by_name(self.replica.optimizer, self.stepped)
-        descriptions = all_gather_object(
-            self.link, {name: describe_state(state) for name, state in local_state["state"].items()}
-        )
-        known: dict[str, dict[str, Any]] = {n: kinds for each in reversed(descriptions) for n, kinds in each.items()}
-        keys = sorted({key for kinds in known.values() for key, kind in kinds.items() if kind == LARGE})
-        states: dict[str, dict[str, Any]] = {
-            name: {key: scalar(kind) for key, kind in kinds.items()} for name, kinds in sorted(known.items())
-        }
-        for key in keys:
-            parts = {n: s[key] for n, s in local_state["state"].items() if describe_state(s).get(key) == LARGE}
-            flat = self.flat.whole(self.link, parts)
-            for name, kinds in known.items():
-                if flat is not None and kinds.get(key) == LARGE:
-                    p = self.replica.params[name]
-                    start = self.flat.starts[name]
-                    states[name][key] = flat[start : start + p.numel()].view(p.shape)
+        described = {name: describe_state(state) for name, state in local_state["state"].items()}
+        by_rank = all_gather_object(self.link, {name: description for name, (description, _) in described.items()})
+        known = {name: description for each in reversed(by_rank) for name, description in each.items()}
+
+        @cache  # all ranks make the same calls in the same order, because they have the same descriptions
+        def gather(key: str, dtype: torch.dtype) -> Tensor | None:
+            parts = {name: large[key] for name, (_, large) in described.items() if key in large}
+            return self.flat.whole_state(self.link, {n: t for n, t in parts.items() if t.dtype == dtype}, dtype)
+
+        def provide(name: str, key: str, _: list[int], dtype: torch.dtype) -> Tensor | str:
+            flat = gather(key, dtype)
+            if flat is None:
+                return LARGE
+            p = self.replica.params[name]
+            return flat.narrow(0, self.flat.starts[name], p.numel()).view(p.shape)
+
+        states = {name: described_state(description, partial(provide, name)) for name, description in known.items()}
         order = [name for members in self.groups for name in members if name in states]
         groups = [
             group | {"params": members} for group, members in zip(local_state["param_groups"], self.groups, strict=True)

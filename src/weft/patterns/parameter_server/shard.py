@@ -26,8 +26,9 @@ from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import has_hooks, is_per_element
 from weft.engine.optimizers.hyperparameters import adopt_hyperparameters
 from weft.engine.optimizers.metric_schedule import make_schedule
-from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
+from weft.engine.optimizers.optimizer_state import NO_PARAMETER, load_optimizer_state_by_name, optimizer_state_by_name
 from weft.engine.optimizers.parameter_replacement import replaced_parameters
+from weft.engine.optimizers.state_dtypes import adopt_dtypes
 from weft.engine.state.model_state import first_names, load_weights, retie_weights
 from weft.engine.step.exchange import needs_exact_weights, trainable
 from weft.engine.task_setup import call_data, seed_model
@@ -142,6 +143,7 @@ class FullModel:
             saved = self.resume.parts[COMMON_PART]
             set_progress(self.task, step=self.version)
             adopt_hyperparameters(self.resume, optimizer, schedule)
+            adopt_dtypes(saved["optimizer"], saved["model"], optimizer, params)
             load_optimizer_state_by_name(optimizer, params, self.sliced.take_optimizer_state(saved["optimizer"]))
             verify_optimizer(self.verifier, optimizer_state_by_name(optimizer, params), saved["optimizer"])
             if schedule is not None and saved["schedule"] is not None:
@@ -514,9 +516,12 @@ def merge_shard_states(
         for group, group_names in zip(parts[0]["optimizer"]["param_groups"], full_model.groups, strict=True)
     ]
     order = [name for group_names in full_model.groups for name in group_names if name in states]
+    states = {name: states[name] for name in order}
+    if NO_PARAMETER in parts[0]["optimizer"]["state"]:
+        states[NO_PARAMETER] = parts[0]["optimizer"]["state"][NO_PARAMETER]
     return {
         "model": retie_weights(dict(full_model.model.state_dict()) | references, full_model.first_names),
-        "optimizer": {"state": {name: states[name] for name in order}, "param_groups": groups},
+        "optimizer": {"state": states, "param_groups": groups},
         "schedule": parts[0]["schedule"],
         ATTRIBUTES: {root: entries for part in reversed(parts) for root, entries in part[ATTRIBUTES].items()},
     }

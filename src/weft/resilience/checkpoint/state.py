@@ -2,8 +2,8 @@
 
 Unsupported values are rejected, never pickled. A dict with plain string keys becomes a JSON object. Types that JSON
 lacks become an object whose first key starts with "$": {"$tensor": name}, {"$tuple": [...]}, {"$dict": [[key, value],
-...]}, {"$float": "inf"}. A tensor whose slices are in other files becomes {"$sliced": key, "shape": ..., "dtype": ...}.
-A secret option within a string becomes a reference to that option.
+...]}, {"$float": "inf"}, {"$Size": [...]}, {"$dtype": "F32"}. A tensor whose slices are in other files becomes
+{"$sliced": key, "shape": ..., "dtype": ...}. A secret option within a string becomes a reference to that option.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from weft.resilience.checkpoint.stored_tensor import StoredTensor
 from weft.resilience.checkpoint_folder import Cuts
 from weft.utils.known_secrets import resolve_references, with_references
 
-#: Tensors, str, int, float, bool and None, nested in dicts (with str or int keys), lists and tuples. This covers the
-#: state_dict() of models, optimizers and schedulers.
+#: Tensors, shapes, dtypes, str, int, float, bool and None, nested in dicts (with str or int keys), lists and tuples.
+#: This covers the state_dict() of models, optimizers and schedulers.
 State: TypeAlias = Any
 Json: TypeAlias = Any
 Path: TypeAlias = tuple[object, ...]
@@ -137,6 +137,10 @@ def decode_with(node: Json, load: Callable[[Json], Any]) -> State:
         return tuple(decode_with(child, load) for child in body)
     if tag == "$float":
         return float(body)
+    if tag == "$Size":
+        return torch.Size(body)
+    if tag == "$dtype":
+        return DTYPE_OF[body]
     if tag == "$sparse_coo":
         indices, values = materialize(decode_with(body, load))
         return torch.sparse_coo_tensor(
@@ -179,6 +183,10 @@ class _Encoder:
             return {self._text(key, path): self.encode(child, (*path, key)) for key, child in value.items()}
         if kind in _TAG_OF:
             return self._mapping(value, path)
+        if kind is torch.Size:
+            return {"$Size": list(value)}
+        if kind is torch.dtype and value in NAME_OF:
+            return {"$dtype": NAME_OF[value]}
         if kind is Slice:
             return self._slice(value, path)
         if kind in (Tensor, torch.nn.Parameter):

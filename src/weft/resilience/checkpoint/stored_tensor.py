@@ -62,6 +62,9 @@ class StoredTensor:
             return self.read_into(torch.empty_strided(self.shape, self.stride, dtype=self.dtype, device="cpu"))
         return self.read_into(torch.empty(self.shape, dtype=self.dtype, device="cpu"))
 
+    def to(self, dtype: torch.dtype) -> StoredTensor:
+        return StoredCast(self, dtype)
+
     def blocks(self) -> Iterator[Tensor]:
         """Yield the tensor in contiguous blocks of ``block_rows`` rows. Each overwrites the previous one."""
         if not (self.shape and self.nbytes):
@@ -115,6 +118,17 @@ class StoredTensor:
                 block.copy_(rows[:, *in_stored[1:]])
             position += rows.nbytes
         return target.numel()
+
+
+class StoredCast(StoredTensor):
+    """A stored tensor that is read in another dtype."""
+
+    def __init__(self, source: StoredTensor, dtype: torch.dtype) -> None:
+        super().__init__(source.name, source.shape, dtype, source.find_slices, source.stride)
+        self.source = source
+
+    def read_into(self, out: Tensor, offsets: Sequence[int] = ()) -> Tensor:
+        return self.source.read_into(out, offsets)
 
 
 class StoredMean(StoredTensor):

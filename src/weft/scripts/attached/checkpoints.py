@@ -27,6 +27,7 @@ from weft.engine.optimizers.optimizer_state import (
     mean_state,
     optimizer_state_by_name,
 )
+from weft.engine.optimizers.state_dtypes import adopt_dtypes
 from weft.engine.pattern import dropped_state
 from weft.errors import CheckpointError
 from weft.patterns import registry
@@ -205,6 +206,7 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
             state = mean_state([part["optimizers"][k] for part in parts.values()])
         else:
             state = own_part.get("optimizers", first["optimizers"])[k]
+        adopt_dtypes(state, first["model"], optimizer, training.params)
         load_optimizer_state_by_name(optimizer, training.params, state)
     for name, each in others.items():
         state = (first if lost else own_part)["others"][name]

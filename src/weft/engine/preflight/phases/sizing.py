@@ -14,6 +14,7 @@ from weft.engine.facts import DataFacts, Facts, GlobalBatchFacts, ModelFacts, Op
 from weft.engine.machines import Machines
 from weft.engine.model.activation_memory import SavedBytes
 from weft.engine.model.running_buffers import has_batch_norm
+from weft.engine.optimizers.optimizer_state import state_bytes
 from weft.engine.optimizers.step_memory import step_temporaries
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.phases.assembly import param_facts
@@ -97,7 +98,7 @@ def state_ratio(model: nn.Module, optimizer: torch.optim.Optimizer) -> float:
         smallest.grad = torch.zeros_like(smallest)
         optimizer.step()
     state = optimizer.state.get(smallest, {}).values()
-    return float(sum(each.nbytes for each in state if torch.is_tensor(each) and each.dim()) / smallest.nbytes)
+    return state_bytes([each for each in state if not torch.is_tensor(each) or each.dim()]) / smallest.nbytes
 
 
 def bytes_per_example(saved: dict[int, int]) -> float:

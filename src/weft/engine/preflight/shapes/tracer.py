@@ -132,7 +132,7 @@ class Tracer:
 
 
 def state_of(optimizer: torch.optim.Optimizer) -> dict[int, int]:
-    return storages_of(tensors_of([list(state.values()) for state in optimizer.state.values()]))
+    return storages_of(tensors_of(list(optimizer.state.values())))
 
 
 def describe_error(error: Exception) -> str:

@@ -10,6 +10,7 @@ from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import DTensor, Shard
 from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
 
 from weft.comm.process_group_backend import process_groups
 from weft.engine.evaluation.metrics import evaluating
@@ -18,6 +19,7 @@ from weft.engine.model.self_assignments import is_self_assignment
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.elementwise_optimizers import ELEMENTWISE, has_hooks
 from weft.engine.optimizers.parameter_replacement import optimizer_parameters, replaced_parameters
+from weft.engine.optimizers.tensor_subclasses import is_subclass_tensor
 from weft.errors import Incompatible, WeftError
 from weft.patterns.model_parallel.dtensors import ReadFullValues, local, placed_like
 from weft.patterns.model_parallel.layout import EXPERTS
@@ -36,7 +38,7 @@ def check_sharded_optimizer(
     offloads: bool = False,
     experts: Collection[str] = (),
 ) -> None:
-    """Raise Incompatible if the optimizer fails on DTensors with ``degree`` shards.
+    """Raise Incompatible if the optimizer fails on DTensors with ``degree`` shards, or its state cannot be saved.
 
     Args:
         sparse: The names of the parameters that are not sharded.
@@ -84,6 +86,13 @@ def check_sharded_optimizer(
                 f"{one_line(error)}. Use an elementwise optimizer (SGD, Adam, AdamW, RMSprop, ...), or a pattern that "
                 "does not split parameters: --pattern pipeline, or allreduce."
             ) from error
+    for value in tree_leaves(list(optimizer.state.values())):
+        if isinstance(value, Tensor) and is_subclass_tensor(shard := local(value)):
+            raise Incompatible(
+                f"{name} keeps its state in tensors of the class {type(shard).__name__}, which cannot be saved in "
+                "shards. Use another optimizer, or a pattern that does not split parameters: --pattern pipeline, or "
+                "allreduce."
+            )
 
 
 def first_shard(tensor: Tensor, mesh: Any, degree: int) -> nn.Parameter:

@@ -6,11 +6,13 @@ A run can therefore resume with a different pattern or number of workers, and no
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
+from torch.utils._pytree import tree_map
 
 from weft.comm.link import all_gather_object
 from weft.engine.attributes.extra_state import (
@@ -21,10 +23,10 @@ from weft.engine.attributes.extra_state import (
 )
 from weft.engine.facts import ParamFact
 from weft.engine.optimizers.optimizer_state import (
+    describe_state,
+    described_state,
     load_optimizer_state_by_name,
     optimizer_state_by_name,
-    scalar,
-    shapes,
 )
 from weft.engine.state.model_state import ModelState, matching_state, retie_weights
 from weft.engine.step.exchange import WorkerModel
@@ -77,35 +79,29 @@ class SlicedState:
         prefix = f"optimizer-{self.position.place[DATA]}" if per_replica else "optimizer"
         stage_state = optimizer_state_by_name(stepped.optimizer, stepped.params)
         with ReadFullValues():
-            kinds = {n: shapes(state) for n, state in stage_state["state"].items()}
+            described = {n: describe_state(state) for n, state in stage_state["state"].items()}
+        kinds = {name: description for name, (description, _) in described.items()}
         # For each pipeline rank: the state layout of each parameter, and the parameters in each group.
         members = [group["params"] for group in stage_state["param_groups"]]
         gathered = all_gather_object(self.position.link_on(PIPELINE), [kinds, members])
 
-        states: dict[str, dict[str, Any]] = {}
+        def provide(name: str, stages: list[int], key: str, shape: Sequence[int], dtype: torch.dtype) -> Slice | Tensor:
+            is_local = stepped.are_plain and not key.endswith("]")  # ``OptimizerShards`` leaves lists as they are
+            shard = None
+            if self.position.pipeline_rank not in stages:  # a local tensor has only the shape of the shard
+                tensor = torch.empty(self.facts[name].shape if is_local else shape, dtype=dtype, device="meta")
+            elif is_local and isinstance(params[name], DTensor):
+                tensor = params[name]  # for its layout, because building a DTensor is slow
+                shard = described[name][1][key]
+            else:
+                tensor = _sharded_like(described[name][1][key], params[name])
+            return _slice_of(f"{prefix}.{name}.{key}", tensor, self._replicas(tensor, stages, per_replica), shard)
+
+        states = {}
         for name in self.trained:
             stages = [stage for stage in self.position.holders(name) if name in gathered[stage][0]]
-            if not stages:
-                continue
-            states[name] = {}
-            for key, kind in gathered[stages[0]][0][name].items():
-                if not isinstance(kind, dict):
-                    states[name][key] = scalar(kind)
-                    continue
-                shard = None
-                if self.position.pipeline_rank not in stages:  # a plain tensor has only the shape of the shard
-                    shape = self.facts[name].shape if stepped.are_plain else kind["shape"]
-                    tensor = torch.empty(shape, dtype=getattr(torch, kind["dtype"]), device="meta")
-                elif stepped.are_plain and isinstance(params[name], DTensor):
-                    tensor = params[name]  # for its layout, because building a DTensor is slow
-                    shard = stage_state["state"][name][key]
-                elif stepped.are_plain:
-                    tensor = stage_state["state"][name][key]
-                else:
-                    tensor = _sharded_like(stage_state["state"][name][key], params[name])
-                states[name][key] = _slice_of(
-                    f"{prefix}.{name}.{key}", tensor, self._replicas(tensor, stages, per_replica), shard
-                )
+            if stages:
+                states[name] = described_state(gathered[stages[0]][0][name], partial(provide, name, stages))
 
         groups = self._merge_groups(stage_state["param_groups"], [names for _, names in gathered])
         return {"state": states, "param_groups": groups}
@@ -153,7 +149,7 @@ class SlicedState:
     def load_optimizer(
         self, optimizer: torch.optim.Optimizer, params: Mapping[str, nn.Parameter], state: Mapping[str, Any]
     ) -> None:
-        def read(key: str, value: Any, param: Tensor) -> Any:
+        def read(key: str, param: Tensor, value: Any) -> Any:
             if not (isinstance(value, StoredTensor) and param.dim() and value.shape == param.shape):
                 return local_state(optimizer, key, materialize(value), param)
             offsets, sizes = region_of(param)
@@ -161,7 +157,7 @@ class SlicedState:
             return placed_like(value.read_into(shard, offsets), param)
 
         states = {
-            name: {key: read(key, value, params[name]) for key, value in each.items()}
+            name: {key: tree_map(partial(read, key, params[name]), value) for key, value in each.items()}
             for name, each in state["state"].items()
             if name in params
         }

@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from msgspec.structs import replace
 from torch import nn
+from torch.utils._pytree import tree_leaves
 
 from weft.config import Config
 from weft.engine.facts import BuildFacts, Casting, Facts, FamilyFacts
@@ -207,7 +208,7 @@ def check_rowwise(optimizer: torch.optim.Optimizer) -> None:
             raise CannotSlice(f"{name} is not known to update each row independently")
         if has_hooks(part):
             raise CannotSlice(f"{name} has hooks")
-    if any(getattr(value, "is_sparse", False) for state in optimizer.state.values() for value in state.values()):
+    if any(getattr(value, "is_sparse", False) for value in tree_leaves(list(optimizer.state.values()))):
         raise CannotSlice("SGD's momentum updates every row that was ever used")
 
 

@@ -62,7 +62,7 @@ class SlicedTables:
         state = optimizer.state.get(rows, {})
         for key in [key for key, value in state.items() if is_per_element(key, value)]:
             if piece.name in self._saved_state:
-                state[key] = read_rows(self._saved_state[piece.name][key], rows.dtype, piece.start, piece.stop)
+                state[key] = read_rows(self._saved_state[piece.name][key], state[key].dtype, piece.start, piece.stop)
             else:  # only Adagrad has state before its first step
                 initial = owner_of(rows, optimizer).defaults["initial_accumulator_value"]
                 state[key] = empty_rows(piece.size, rows.shape[1], rows.dtype).fill_(initial)

@@ -28,6 +28,8 @@ from weft.engine.inspection.fingerprints import LARGE, fingerprint, sampled, sho
 from weft.engine.inspection.object_parts import COLLECTIONS, CONTAINERS, PLAIN, assign, children_of, has_state_dict
 from weft.engine.inspection.reach import named_globals
 from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, SEARCHED_TYPES, Node, is_opaque, path_of
+from weft.engine.optimizers.state_dtypes import adopt_dtypes, load_exactly
+from weft.engine.optimizers.tensor_subclasses import flatten_subclasses
 from weft.errors import CheckpointError
 from weft.resilience.checkpoint import materialize
 from weft.resilience.checkpoint.state import NAME_OF, encode
@@ -354,9 +356,9 @@ class LiveState:
         # Creating or loading a scheduler may change the learning rate, so the optimizers come last.
         for optimizer, state in zip(self.framework.optimizers, saved["optimizers"], strict=False):
             if state is not None:
-                _load_optimizer(optimizer, state, survey.tensors)
+                loaded = _load_optimizer(optimizer, state, saved["model"], survey.tensors)
                 with Inspection(self.verifier, Check.RESTORED_OPTIMIZER).of("the optimizer"):
-                    verify_optimizer(self.verifier, _without_numpy(optimizer.state_dict()), state)
+                    verify_optimizer(self.verifier, _plain_state(optimizer), loaded)
 
         survey = Survey(self.framework, self.inspection)
         verify_weights(self.verifier, survey.tensors, saved["model"], saved["model"])
@@ -398,7 +400,7 @@ def _optimizer_state(optimizer: Optimizer, names: Mapping[int, str]) -> dict[str
     """Return the state dict and the names of each group's parameters, or None if the framework must save it."""
     if _is_sharded(optimizer):
         return None
-    state: dict[str, Any] = _without_numpy(optimizer.state_dict())
+    state: dict[str, Any] = _plain_state(optimizer)
     try:
         encode("optimizer", state)
     except CheckpointError:
@@ -406,7 +408,10 @@ def _optimizer_state(optimizer: Optimizer, names: Mapping[int, str]) -> dict[str
     return state | {"weft_names": [[names.get(id(p)) for p in group["params"]] for group in optimizer.param_groups]}
 
 
-def _load_optimizer(optimizer: Optimizer, saved: Mapping[str, Any], tensors: Mapping[str, Tensor]) -> None:
+def _load_optimizer(
+    optimizer: Optimizer, saved: Mapping[str, Any], weights: Mapping[str, Any], tensors: Mapping[str, Tensor]
+) -> dict[str, Any]:
+    """Load and return the ``saved`` state. ``weights`` and ``tensors`` are the saved and the live tensors by name."""
     state = dict(materialize(saved))
     groups = state.pop("weft_names")
     if all(name in tensors for group in groups for name in group):  # a hook may have added groups
@@ -414,7 +419,11 @@ def _load_optimizer(optimizer: Optimizer, saved: Mapping[str, Any], tensors: Map
         optimizer.param_groups[:] = [
             group | {"params": [tensors[name] for name in names]} for group, names in zip(earlier, groups, strict=False)
         ]
-    optimizer.load_state_dict(state)
+        names = dict(enumerate(name for group in groups for name in group))
+        params = {index: tensors[name] for index, name in names.items()}
+        adopt_dtypes(state, {index: weights.get(name) for index, name in names.items()}, optimizer, params)
+    load_exactly(optimizer, state)
+    return state
 
 
 def _repeat_pruning(model: nn.Module, saved: Mapping[str, Any]) -> None:
@@ -430,6 +439,10 @@ def _is_library_function(value: Any) -> bool:
         return False
     code = getattr(getattr(value, "func", value), "__code__", None)
     return code is None or is_library(code.co_filename)
+
+
+def _plain_state(optimizer: Optimizer) -> Any:
+    return _without_numpy(flatten_subclasses(optimizer.state_dict()))
 
 
 def _without_numpy(state: Any) -> Any:
