@@ -21,6 +21,7 @@ from weft.engine.optimizers.epoch_schedule import schedulers_in
 from weft.engine.optimizers.hyperparameters import adopt_hyperparameters
 from weft.engine.optimizers.optimizer_modes import has_modes
 from weft.engine.optimizers.optimizer_state import options_of
+from weft.engine.optimizers.state_dtypes import adopt_dtypes
 from weft.engine.state.model_state import ModelState
 from weft.engine.state.saved_attributes import SavedAttributes
 from weft.engine.state.task_hooks import TASK_STATE, TaskHooks
@@ -31,7 +32,6 @@ from weft.errors import CheckpointError
 from weft.resilience.checkpoint import check_same_model
 from weft.resilience.state_broadcast import all_gather_state
 from weft.utils.manual_pages import with_page
-from weft.utils.run_record import UPGRADE
 
 
 @dataclass
@@ -102,6 +102,9 @@ class TrainingState:
         # Restore the model and its optimization.
         check_same_model(state["model"], worker.model)
         self.model.load(state["model"])
+        for part in resume.parts.values():  # under some patterns, every worker has saved an optimizer
+            if "optimizer" in part:
+                adopt_dtypes(part["optimizer"], state["model"], worker.optimizer, worker.params)
         self.model.load_optimizer(state["optimizer"])
         self._load_schedule(state["schedule"])
         load_chain(self.chain, state["chain"])
@@ -133,8 +136,7 @@ class TrainingState:
         worker_part = resume.parts.get(part_of(ctx.pattern.recovery.writer_for(ctx.rank)), {})
         optimizer = self.worker.optimizer_state()
         verify_weights(ctx.verifier, self.model.state_dict(), common["model"], self.model.first_names)
-        may_round = UPGRADE in resume.changed  # the resume has then reported any new dtypes
-        verify_optimizer(ctx.verifier, optimizer, worker_part.get("optimizer", common["optimizer"]), may_round)
+        verify_optimizer(ctx.verifier, optimizer, worker_part.get("optimizer", common["optimizer"]))
         self.hooks.lost_state.verify(resume)
 
     def _without_changed_settings(self, saved: Mapping[str, Any], initial: Mapping[str, str]) -> dict[str, Any]:
