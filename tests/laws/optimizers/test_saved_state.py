@@ -214,10 +214,21 @@ def test_a_hyperparameter_that_cannot_be_saved_is_rejected_in_the_preflight(monk
         prepare(WithState("rule"), weft.AllReduce(), 2)
 
 
-def test_federated_clients_may_keep_any_state(monkeypatch):
+def test_state_that_is_no_dict_is_rejected_in_the_preflight(monkeypatch):
+    class Bare(torch.optim.SGD):
+        def step(self, closure=None):
+            self.state.update({p: p.grad for p in self.param_groups[0]["params"]})
+
+    monkeypatch.setitem(OPTIMIZERS, "bare", Bare)
+    with pytest.raises(TaskError, match="Bare stores a Tensor as the state of a parameter"):
+        prepare(WithState("bare"), weft.AllReduce(), 2)
+
+
+def test_federated_clients_may_keep_any_state(tmp_path, monkeypatch):
     monkeypatch.setattr(Noting, "make", collections.deque)
     monkeypatch.setitem(OPTIMIZERS, "noting", Noting)
-    result = weft.run(WithState("noting"), weft.Federated(clients=2, rounds=2), workers=1, cluster="inprocess")
+    pattern = weft.Federated(clients=2, rounds=2)
+    result = weft.run(WithState("noting"), pattern, workers=1, cluster="inprocess", run_dir=tmp_path)
     assert result.steps == 2
 
 

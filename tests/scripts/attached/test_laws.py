@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.models.optimizer_states import Quantized, sgd_with_momentum_in
 from tests.support.reference import distance
 from tests.support.scripts.attached_scripts import (
     SKIPS,
@@ -274,6 +275,33 @@ def test_resume_is_bit_exact(tmp_path: Path, pattern: str, kind: str) -> None:
     resumed = on_workers(partial(saving, kind), tmp_path, 2, pattern)
     assert [e.step for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "resumed"] == [5, 8]
     assert distance(resumed[0], whole[0]) == distance(resumed[1], whole[0]) == 0
+
+
+def saving_with(make_optimizer: Any, steps: int) -> Any:
+    run = weft.attach()
+    model = Net("")
+    model, optimizer = run.prepare(model, make_optimizer(list(model.parameters())))
+    run.load()
+    for _ in range(run.step, steps):
+        x, y = run.split(*examples(8).tensors)
+        optimizer.zero_grad()
+        F.cross_entropy(model(x), y).backward()
+        optimizer.step()
+    run.save()
+    return model.state_dict()
+
+
+@pytest.mark.parametrize(
+    ("pattern", "make_optimizer"),
+    [("sharded", partial(sgd_with_momentum_in, torch.bfloat16)), ("allreduce", Quantized)],
+    ids=["own dtype", "subclass"],
+)
+def test_optimizer_state_is_resumed_as_it_is(tmp_path: Path, pattern: str, make_optimizer: Any) -> None:
+    whole = on_workers(partial(saving_with, make_optimizer, 6), tmp_path / "whole", 2, pattern)
+    on_workers(partial(saving_with, make_optimizer, 3), tmp_path, 2, pattern)
+    resumed = on_workers(partial(saving_with, make_optimizer, 6), tmp_path, 2, pattern)
+    assert [e.step for e in read_events(tmp_path / "run" / "events.jsonl") if e.kind == "resumed"] == [3]
+    assert distance(resumed[0], whole[0]) == 0
 
 
 def test_resume_under_another_pattern(tmp_path: Path) -> None:

@@ -36,10 +36,13 @@ def load_exactly(optimizer: Optimizer, saved: Mapping[str, Any]) -> None:
     def undo_casts(_: Optimizer) -> None:
         states = received[-1].get("state", {})
         for index, p in _params_by_index(optimizer, received[-1]).items():
-            loaded = optimizer.state.get(p, {})
-            for key in loaded.keys() & states.get(index, {}).keys():
-                if key != "step":  # a fused optimizer needs it in float32
-                    loaded[key] = _without_cast(loaded[key], states[index][key], p.dtype)
+            loaded = optimizer.state.get(p)
+            entries = states.get(index)
+            if isinstance(loaded, dict) and isinstance(entries, dict):
+                for key in (loaded.keys() & entries.keys()) - {"step"}:  # a fused optimizer needs that in float32
+                    loaded[key] = _without_cast(loaded[key], entries[key], p.dtype)
+            elif loaded is not None:
+                optimizer.state[p] = _without_cast(loaded, entries, p.dtype)
 
     with ExitStack() as hooks:
         if hasattr(optimizer, "_optimizer_step_pre_hooks"):  # a framework's wrapper may skip Optimizer.__init__

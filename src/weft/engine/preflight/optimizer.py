@@ -144,6 +144,12 @@ def check_savable(
     state = optimizer_state_by_name(optimizer, params)
     if pattern.workload.trains_copies:  # a client's state ends with its round
         state["state"] = {}
+    for entries in state["state"].values():
+        if not isinstance(entries, dict):
+            raise TaskError(
+                f"{name} stores a {type(entries).__name__} as the state of a parameter, but a checkpoint needs a dict. "
+                'Store it under a key, as in self.state[p]["momentum"].'
+            )
     if NO_PARAMETER in state["state"] and pattern.capabilities.splits_model:
         raise Incompatible(
             f"{name} stores {next(iter(state['state'][NO_PARAMETER]))!r} in its state without a parameter, which "

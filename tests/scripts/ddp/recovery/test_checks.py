@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors.torch import save_file
+from tests.support.models.optimizer_states import Counting, Quantized
 from tests.support.scripts.recovered_scripts import as_script, compare_with_twin, finish, start_and_kill
 from tests.support.scripts.script_workers import on_workers, warnings_in
 
@@ -78,6 +79,18 @@ def train_own_model(change=lambda trainer: None, kind=hf.Trainer):
     trainer = kind(OwnModel(), trainer_script.arguments(), train_dataset=[{"x": x} for x in torch.randn(40, 3)])
     change(trainer)
     return trainer.train().training_loss, trainer.model.state_dict()
+
+
+def with_optimizer(kind, trainer):
+    trainer.optimizer = kind(trainer.model.parameters())
+
+
+@pytest.mark.parametrize("kind", [Counting, Quantized])
+def test_optimizer_state_is_restored_as_it_is(tmp_path, kind):
+    script = partial(train_own_model, partial(with_optimizer, kind))
+    differing, warnings = compare_with_twin(tmp_path, script, [7], save_every=5)
+    assert (differing, warnings) == ([], [])
+    assert "restored_optimizer" in verified_in(tmp_path)["checked"]
 
 
 def test_a_model_that_names_act2fn_is_fully_checked(tmp_path):
