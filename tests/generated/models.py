@@ -79,6 +79,7 @@ class Plain(weft.Task):
         lr: float = 0.05,
         temperature: float = 1.0,
         adam: bool = False,
+        momentum_dtype: str = "",
     ) -> None:
         self.folder = folder
         self.chain = chain
@@ -86,6 +87,7 @@ class Plain(weft.Task):
         self.lr = lr
         self.temperature = temperature
         self.adam = adam
+        self.momentum_dtype = momentum_dtype
 
     def build(self) -> nn.Module:
         return Net()
@@ -103,7 +105,10 @@ class Plain(weft.Task):
     def optimizer(self, params):
         if self.adam:  # with a small eps, it would ignore a gradient's scale and amplify its rounding errors
             return torch.optim.AdamW(params, lr=self.lr / 5, eps=0.01, weight_decay=0.1)
-        return torch.optim.SGD(params, lr=self.lr, momentum=self.momentum)
+        optimizer = torch.optim.SGD(params, lr=self.lr, momentum=self.momentum)
+        for p in optimizer.param_groups[0]["params"] if self.momentum_dtype else ():
+            optimizer.state[p]["momentum_buffer"] = torch.zeros_like(p, dtype=getattr(torch, self.momentum_dtype))
+        return optimizer
 
     def schedule(self, optimizer, total_steps):
         # It does not depend on the length, so an extended run equals an undisturbed one.

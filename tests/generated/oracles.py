@@ -53,7 +53,8 @@ def train_plainly(
             optimizer.step()  # without gradients
             schedule.step()
         model.load_state_dict(trained)
-        optimizer.load_state_dict(optimizer.state_dict() | {"state": optimizer_state})
+        params = [parameter for group in optimizer.param_groups for parameter in group["params"]]
+        optimizer.state.update({params[k]: state for k, state in optimizer_state.items()})  # loading would cast it
         task.progress = SimpleNamespace(step=done)
         task.catch_up(model)
         if task_state is not None:

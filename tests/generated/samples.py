@@ -19,6 +19,7 @@ FULL = [
     "plain,set_epoch,federated,workers3,accumulate3,recompute,kill,named_sets",
     "plain,lazy_connection,gossip_complete,workers3,loaders2,join",
     "plain,live,workers3,kill",
+    "tied,float32_momentum,workers3,kill",
     "wide,wds_shuffled,wds.listed,wds.select_randomly,wds.select,divided,diloco,workers1,lengths,change_options,step8",
     "wide,shards,bf16,workers3,adam,clip,prune",
     "settling,qsgd,workers3,accumulate3,copy",

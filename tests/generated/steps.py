@@ -9,6 +9,8 @@ NEEDS_LINEAR_UPDATE = ("tally", "settling", "localsgd_1", "gossip_complete", "fe
 OPTIMIZERS = [
     Setting("sgd", {}),
     Setting("adam", {"adam": True}, never=NEEDS_LINEAR_UPDATE),
+    # Most models have float64 weights.
+    Setting("float32_momentum", {"momentum_dtype": "float32"}, never=(*NEEDS_LINEAR_UPDATE, "complex")),
 ]
 
 # The other values are options of the pattern. docs/features.md says which patterns have them.
