@@ -67,7 +67,8 @@ def rebuild_subclasses(
 
 def known_subclasses(base: type = Tensor) -> list[type]:
     """Return the direct and indirect subclasses of ``base``, with newer ones after their older siblings."""
-    return [each for child in base.__subclasses__() for each in (child, *known_subclasses(child))]
+    children: list[type] = base.__subclasses__()
+    return [each for child in children for each in (child, *known_subclasses(child))]
 
 
 def _find_class(name: str, optimizer: torch.optim.Optimizer, classes: Sequence[type]) -> Any:
