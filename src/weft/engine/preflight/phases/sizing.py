@@ -98,7 +98,8 @@ def state_ratio(model: nn.Module, optimizer: torch.optim.Optimizer) -> float:
         smallest.grad = torch.zeros_like(smallest)
         optimizer.step()
     state = optimizer.state.get(smallest, {}).values()
-    return state_bytes([each for each in state if not torch.is_tensor(each) or each.dim()]) / smallest.nbytes
+    without_scalars = [each for each in state if not torch.is_tensor(each) or each.dim()]
+    return float(state_bytes(without_scalars) / smallest.nbytes)
 
 
 def bytes_per_example(saved: dict[int, int]) -> float:
