@@ -126,7 +126,7 @@ def assert_has_the_reported_loss(model: Any, run: Path) -> None:
 def test_a_plan_ends_with_a_command(command: str) -> None:
     output = run_weft(re.sub(r" -t length=\d+", "", command) + f" -t length={LENGTH}")
     printed = output.splitlines()[-1]
-    assert printed.startswith("weft run tune.py -t from_config=true ")
+    assert printed.startswith("weft run tune.py ")
     assert " --device cuda " in printed
     assert "\nmissing " not in output  # the trace has covered the loss
 

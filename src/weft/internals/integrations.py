@@ -51,6 +51,15 @@ WEIGHT_CONVERSION = Feature(
     alternative=SAFETENSORS,
 )
 
+PLANNING_FROM_CONFIG = Feature(
+    "Planning a pretrained model without its weights",
+    {
+        "transformers.modeling_utils": "_get_resolved_checkpoint_files get_hf_quantizer",
+        "transformers.modeling_utils:PreTrainedModel": "_load_pretrained_model",
+    },
+    library="transformers",
+)
+
 #: Transformers registers the hooks of this module when a model first needs them, and then sets the flag. A new model
 #: does the same. With other names, they would count as the task's own, so they are never required.
 LAZY_HOOKS_MODULE = "transformers.utils.output_capturing"

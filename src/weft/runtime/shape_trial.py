@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
+
 import msgspec
 import torch
 from msgspec.structs import replace
@@ -10,15 +13,24 @@ from weft.clusters.base import ProcessHandle
 from weft.engine.model.devices import choose_device
 from weft.engine.preflight.request import PreflightRequest
 from weft.engine.preflight.sampling import adopt_sampling
+from weft.engine.preflight.shapes.stand_in_weights import without_weights
 from weft.engine.preflight.shapes.trace import trace_task
-from weft.job.spec import TraceJob
-from weft.machine.gpu_table import find_gpu
+from weft.job.spec import Job, TraceJob
+from weft.machine.gpu_table import Gpu, find_gpu
 from weft.runtime.main import apply_task_defaults, pattern_of, task_of, use_gpu_of, with_gpu_memory
 from weft.utils.status import status_to
 
 
 def trace_shapes(handle: ProcessHandle) -> None:
     job, gpu, recompute = msgspec.convert(handle.spec.payload["trace"], TraceJob, strict=False)
+    trace = partial(_trace, handle, job, gpu, recompute)
+    if gpu is None:  # the plan is for this machine, which has the weights
+        trace()
+    else:
+        without_weights(trace)
+
+
+def _trace(handle: ProcessHandle, job: Job, gpu: Gpu | None, recompute: Sequence[float]) -> None:
     is_planned = gpu is not None
     torch.set_num_threads(job.config.threads)
     use_gpu_of(job)

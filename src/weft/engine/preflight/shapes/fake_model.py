@@ -76,7 +76,7 @@ def build_eagerly(task: Task, why: str) -> nn.Module:
         return build_quantized(task)
     raise Incompatible(
         f"{type(task).__name__}'s model cannot be built without its weights ({why}), and they do not fit in this "
-        "machine's memory. For the plan, build the model from its config, or load it from safetensors files."
+        "machine's memory. Load it with from_pretrained or from safetensors files, and do not read its values."
     )
 
 
