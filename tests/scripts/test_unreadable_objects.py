@@ -1,12 +1,11 @@
 """An object that raises an error when Weft inspects it is left out, and the others are still checked."""
 
-import random
 import sys
 import weakref
 
 import torch
 
-from weft.scripts.attached.script_state import SamplerState, UnsavedState
+from weft.scripts.attached.script_state import SamplerState
 from weft.scripts.ddp.recovery.calls import code_checksums, current_place, data_digest
 
 
@@ -29,15 +28,3 @@ def test_the_other_attributes_of_a_sampler_are_tracked():
     state = SamplerState(loader)
     loader.sampler.epoch = 1
     assert state.changes() == [((0, "sampler", "epoch"), 1)]
-
-
-def test_the_other_unsaved_variables_are_found():
-    class Offloaded(torch.nn.Module):
-        def parameters(self):
-            raise NotImplementedError
-
-    objects = {"teacher": Offloaded(), "generator": random.Random(0)}
-    unsaved = UnsavedState(torch.nn.Linear(1, 1))
-    unsaved.remember()
-    objects["generator"].random()
-    assert "objects.generator" in unsaved.changed([], {})

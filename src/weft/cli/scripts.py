@@ -106,6 +106,10 @@ def launch(
             help="Let --recover return a finished result although a file in the script's arguments has changed.",
         ),
     ] = False,
+    accept_lost_state: Annotated[
+        bool,
+        typer.Option("--accept-lost-state", help="Let run.load() continue without an object that it cannot restore."),
+    ] = False,
     ddp_reducer: Annotated[
         bool,
         typer.Option("--ddp-reducer", help="Let DDP average the gradients itself, as under torchrun and on GPUs."),
@@ -165,7 +169,13 @@ def launch(
     options = parse_assignments(o if compress is None else [*o, f"compress={compress}"], "pattern")
     pattern = pattern or ("allreduce" if options else None)
     request = ScriptRequest(
-        pattern=pattern, options=options, run_dir=run_dir, track=track, keep=keep, deadline_s=deadline
+        pattern=pattern,
+        options=options,
+        run_dir=run_dir,
+        track=track,
+        keep=keep,
+        deadline_s=deadline,
+        accept_lost_state=accept_lost_state or None,
     )
     if standalone and hosts:
         raise Incompatible("--standalone runs all workers on this machine, but --hosts lists others. Remove one.")

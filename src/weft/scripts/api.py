@@ -32,6 +32,7 @@ def attach(
     keep: int | None = None,
     deadline_s: float | None = None,
     insecure: bool = False,
+    accept_lost_state: bool = False,
 ) -> AttachedRun:
     """Connect this script to the other workers started by `weft launch`, torchrun, srun or mpirun.
 
@@ -47,6 +48,7 @@ def attach(
         keep: The number of checkpoints to keep. Defaults to 3.
         deadline_s: The timeout for a worker waiting on another. Defaults to 1800.
         insecure: Allow unencrypted, unauthenticated traffic between hosts.
+        accept_lost_state: Let ``run.load()`` continue without an object that it cannot restore.
 
     Returns:
         This worker's handle on the run.
@@ -58,7 +60,7 @@ def attach(
         run = weft.attach()
         model, optimizer, loader = run.prepare(model, optimizer, loader)
     """
-    asked = request_of(pattern, pattern_options, run_dir, track, deadline_s, keep)
+    asked = request_of(pattern, pattern_options, run_dir, track, deadline_s, keep, accept_lost_state)
     process = this_process()
     if process.spec is not None and process.spec.recovers:
         raise Incompatible(
@@ -151,12 +153,21 @@ def request_of(
     track: str | None,
     deadline_s: float | None,
     keep: int | None = None,
+    accept_lost_state: bool = False,
 ) -> ScriptRequest:
     if isinstance(pattern, Pattern):
         pattern = as_built_in(pattern, ONLY_BUILT_IN)
     name, given = name_pattern(pattern or "allreduce", options or {}) if pattern or options else (None, {})
     folder = None if run_dir is None else str(run_dir)
-    return ScriptRequest(pattern=name, options=given, run_dir=folder, track=track, keep=keep, deadline_s=deadline_s)
+    return ScriptRequest(
+        pattern=name,
+        options=given,
+        run_dir=folder,
+        track=track,
+        keep=keep,
+        deadline_s=deadline_s,
+        accept_lost_state=accept_lost_state or None,
+    )
 
 
 def end_trial(process: Process, lockstep: Lockstep, verdict: str | WeftError) -> NoReturn:

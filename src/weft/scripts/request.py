@@ -94,6 +94,7 @@ def make_config(request: ScriptRequest, command: Sequence[str], workers: int) ->
         cluster=SCRIPT,
         track=request.track or "",
         deadline_s=DEADLINE_S if request.deadline_s is None else request.deadline_s,
+        accept_lost_state=bool(request.accept_lost_state),
     )
     if request.keep is not None:
         config = msgspec.structs.replace(config, keep=request.keep)
@@ -102,11 +103,12 @@ def make_config(request: ScriptRequest, command: Sequence[str], workers: int) ->
 
 
 def with_saved_defaults(request: ScriptRequest) -> ScriptRequest:
-    """Default ``track`` and ``keep`` to the values of the existing run in the folder, if there is one."""
+    """Default the remembered settings to the values of the existing run in the folder, if there is one."""
     if request.run_dir is None or not RunFolder.holds_run(Path(request.run_dir)):
         return request
     earlier = RunFolder.open(request.run_dir).config()
-    kept = {name: getattr(earlier, name) for name in ("track", "keep") if getattr(request, name) is None}
+    remembered = ("track", "keep", "accept_lost_state")
+    kept = {name: getattr(earlier, name) for name in remembered if getattr(request, name) is None}
     return msgspec.structs.replace(request, **kept)
 
 

@@ -27,6 +27,7 @@ class ScriptRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     track: str | None = None
     keep: int | None = None
     deadline_s: float | None = None
+    accept_lost_state: bool | None = None
 
     def __post_init__(self) -> None:
         reject_urls(run_dir=self.run_dir)

@@ -232,23 +232,6 @@ def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
             },
             "",
         ),
-        (
-            {
-                "before": "ema = [p.detach().clone() for p in model.parameters()]",
-                "within": "ema[0] += 1",
-                "end": "run.save()",
-            },
-            "include ema",
-        ),
-        (
-            {
-                "before": "ema = [p.detach().clone() for p in model.parameters()]",
-                "within": "ema[0] += 1",
-                "end": "run.save(kept=ema)",
-            },
-            "",
-        ),
-        ({"before": "rng = np.random.default_rng(0)", "within": "rng.random()", "end": "run.save()"}, "include rng"),
         ({"before": "rng = run.prepare(np.random.default_rng(0))", "within": "rng.random()", "end": "run.save()"}, ""),
         (
             {
@@ -331,11 +314,3 @@ def test_trackers_get_script_arguments_with_secrets_masked() -> None:
     assert options == [0.1, -2, True, "***", 8]
     assert "abcdefgh" not in str(settings)
     assert "epochs" not in settings
-
-
-@pytest.mark.multiprocess
-def test_unsaved_state_is_reported_again_at_the_resume(tmp_path: Path) -> None:
-    lines = {"before": "ema = torch.optim.swa_utils.AveragedModel(model)", "within": "ema.update_parameters(model)"}
-    start(tmp_path, **lines, end="run.save()")
-    start(tmp_path, **lines, after="run.load()")
-    assert ["does not include ema" in text for text in warnings_in(tmp_path)] == [True, True]

@@ -40,7 +40,7 @@ from weft.storage.stores import Store
 #: The keys of a part whose size grows with the model.
 LARGE_STATE = (
     *("model", "optimizer", "optimizers", "exchange", "local", "compress", "evaluated"),
-    *("task_state", "attributes"),
+    *("task_state", "attributes", "objects"),
 )
 
 

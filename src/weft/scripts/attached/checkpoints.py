@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -93,17 +93,18 @@ def save(training: Training, prepared: Sequence[Any], values: Mapping[str, Any])
     recorder = training.recorder
     begun = time.perf_counter()
     recorder.check_may_train()
+    others = stateful(training, prepared)
+    objects = training.objects.state(values, others)
     of_all, of_worker = training.state.exchange_state()
     try:
-        part = {key: value for key, value in of_worker.items() if key != "optimizer"}
+        part = {key: value for key, value in of_worker.items() if key != "optimizer"} | objects
         part["values"] = tree_map(plain, dict(values))
-        others = stateful(training, prepared)
         # several optimizers may step at different rates
         may_accumulate = training.gradients.unapplied or len(training.optimizers) > 1
         part["others"] = {name: each.state_dict() for name, each in others.items()}
         part["gradients"] = training.state.gradients() if may_accumulate else {}
         if link.rank == 0:
-            part["unsaved"] = find_unsaved(training, list(others.values()), values)
+            part["unsaved"] = [name for each in prepared if type(each) is PreparedLoader for name in each.unsaved()]
             warn_of_unsaved(training, part["unsaved"])
         part["random"] = {"state": get_state(gpu_generators(training.device)), "apart": training.rng.is_own}
         if link.rank == 0:
@@ -141,12 +142,14 @@ def describe_model(training: Training) -> dict[str, Any]:
     return meta
 
 
-def find_unsaved(training: Training, others: Sequence[Any], values: Mapping[str, Any]) -> list[str]:
-    covered = [*others, *training.optimizers, *gpu_generators(training.device), torch.default_generator]
-    covered += [each.generator for each in others if isinstance(each, GeneratorState)]
-    covered += [each for loader in others if type(loader) is PreparedLoader for each in loader.saved_objects()]
-    iterators = [name for loader in others if type(loader) is PreparedLoader for name in loader.unsaved()]
-    return [*training.unsaved.changed(covered, values), *iterators]
+def covered_objects(training: Training, prepared: Sequence[Any]) -> list[Any]:
+    """Return the objects that a checkpoint includes wherever the script keeps them.
+
+    Schedulers and prepared objects are not among them, so that a script may create those after ``run.load()``.
+    """
+    covered = [*training.optimizers, *training.optimizers.stepping, *gpu_generators(training.device)]
+    covered += [each for loader in prepared if type(loader) is PreparedLoader for each in loader.saved_objects()]
+    return [*covered, torch.default_generator]
 
 
 def warn_of_unsaved(training: Training, names: Sequence[str]) -> None:
@@ -199,6 +202,9 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
     # Restore the script's objects.
     others = stateful(training, prepared)
     check_fits(path, first, training, others)
+    loaders = [name for name, each in others.items() if type(each) is PreparedLoader]
+    is_within_pass = any(first["others"][name]["progress"] is not None for name in loaders)
+    training.objects.load(parts, manifest.step, is_within_pass, partial(stateful, training, prepared))
     weights = load_scales(training.model, first["model"])
     training.model.load_state_dict(place_extra_state(training.model, weights, training.device))
     for k, optimizer in enumerate(training.optimizers):
@@ -209,7 +215,9 @@ def load(training: Training, prepared: Sequence[Any], path: Path) -> dict[str, A
         adopt_dtypes(state, first["model"], optimizer, training.params)
         load_optimizer_state_by_name(optimizer, training.params, state)
     for name, each in others.items():
-        state = (first if lost else own_part)["others"][name]
+        state = (first if lost else own_part)["others"].get(name)
+        if state is None:  # the script was edited
+            continue
         is_on_cpu = type(each) is PreparedLoader  # its tensors are generator states
         each.load_state_dict(state if is_on_cpu else place_like(state, each.state_dict(), training.device))
     _load_gradients(training, [own_part] if alike and not lost else parts.values())
@@ -271,9 +279,9 @@ def check_fits(path: Path, first: Mapping[str, Any], training: Training, others:
             f"{path} was saved with {saved} optimizer{plural}, but the script has "
             f"{len(training.optimizers)}. {LOAD_LAST}"
         )
-    if first["others"].keys() != others.keys():
-        in_checkpoint, in_script = (", ".join(sorted(names)) or "nothing" for names in (first["others"], others))
+    saved, prepared = (sum(name.startswith("loader ") for name in names) for names in (first["others"], others))
+    if saved != prepared:
+        plural = "" if saved == 1 else "s"
         raise CheckpointError(
-            f"Besides the model and optimizers, {path} holds {in_checkpoint}, but the script has {in_script}. "
-            f"{LOAD_LAST}"
+            f"{path} was saved with {saved} loader{plural}, but the script has {prepared}. {LOAD_LAST}"
         )

@@ -124,6 +124,10 @@ class PreparedLoader:
         if has_offset and sampling.is_enumerated():
             training.recorder.warn(BATCH_COUNTER_WARNING)
         steps = training.begin_pass() - is_resumed  # a resumed pass counts as having taken steps
+        if is_resumed:
+            training.objects.resume_pass()
+        if isinstance(self.original.dataset, IterableDataset) and not is_evaluating():
+            training.objects.begin_stream(is_resumed)
         progress = self._resumed or Progress(broadcast_random_state(training.link, self._generators))
         self._resumed = None
         self._open.append(progress)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -160,6 +161,7 @@ class AttachedRun:
         self._current = training = start_training(
             modules, self._rendezvous, self._lockstep, self._recorder, reduction, self._trial
         )
+        training.objects.covered = partial(checkpoints.covered_objects, training, self._stateful)
         self._unprepared.close()
         batch = next((each.batch_size or 0 for each in objects if isinstance(each, DataLoader)), 0)
         of_size = f" of {batch}" if batch else ""
@@ -414,7 +416,8 @@ class AttachedRun:
     def save(self, **values: Any) -> None:
         """Save a checkpoint. Call this after an optimizer step.
 
-        The checkpoint includes the models, optimizers, schedulers, GradScaler, loader positions and random state.
+        The checkpoint includes the models, optimizers, schedulers, GradScaler, loader positions and random state. It
+        also includes the objects in the script's variables that training has changed, such as an EMA of the model.
 
         Args:
             **values: Extra values to save, which ``load`` returns.
@@ -440,8 +443,8 @@ class AttachedRun:
             The values that were passed to ``save``, or an empty dict in a new run.
 
         Raises:
-            CheckpointError: If ``run_dir`` has no checkpoint, all checkpoints are damaged, or the checkpoint does not
-                match the script.
+            CheckpointError: If ``run_dir`` has no checkpoint, all checkpoints are damaged, the checkpoint does not
+                match the script, or one of its objects cannot be restored.
 
         Example:
             first_epoch = run.load().get("epoch", 0)
@@ -457,6 +460,7 @@ class AttachedRun:
             raise CheckpointError(
                 f"The run in {str(run_dir)!r} has no checkpoint, because its script has not called run.save()."
             )
+        self._training().objects.begin()
         return {}
 
     def finish(self, error: BaseException | None = None) -> None:
@@ -473,6 +477,8 @@ class AttachedRun:
                 self._lockstep.skipping = False
                 with contextlib.suppress(DeadlineExceeded):  # worker 0 may still have a lot of work of its own
                     self._lockstep.agree(Call.EXIT)
+                if self._current is not None:
+                    self._current.objects.check_at_end()
                 if self._trial is not None and self._current is not None:
                     self._trial.finish()
         except WeftError as met:

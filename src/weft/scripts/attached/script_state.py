@@ -3,31 +3,28 @@
 from __future__ import annotations
 
 import contextlib
+import ctypes
 import sys
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from types import FrameType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
-from torch.utils._pytree import tree_leaves
 from torch.utils.data import DataLoader, Dataset
 
-from weft.engine.inspection.object_parts import COLLECTIONS, SEQUENCES, children_of, refill, set_child
+from weft.engine.inspection.object_parts import COLLECTIONS, SEQUENCES, assign, children_of, refill, set_child
 from weft.engine.inspection.rng_state import GENERATORS, generator_state, set_generator_state
-from weft.engine.inspection.traversal import ATOMS, MAX_ITEMS, SCRIPT_LIMITS, Traversal, children
-from weft.scripts.checksums import checksum_of_samples
+from weft.engine.inspection.traversal import ATOMS, SCRIPT_LIMITS, Node, Traversal, children
 from weft.scripts.hints import is_script_file
 
 Keys = tuple[Any, ...]  # the attribute names and item keys that lead from an object to a value inside it
 
 SCALARS = (type(None), bool, int, float, str, np.bool_, np.integer, np.floating)
-FOUND_ANYWAY = (Optimizer, LRScheduler, torch.amp.GradScaler)  # checkpoints include these automatically
 OPAQUE = (*ATOMS, Optimizer, Path, type, ModuleType, FunctionType, MethodType)
 MAX_DEPTH = SCRIPT_LIMITS.depth
 
@@ -51,6 +48,12 @@ def search(
 
     Values that satisfy ``skip`` are neither yielded nor searched.
     """
+    return ((node.keys[1:], node.value) for node in _search_nodes(root, is_leaf, depth, skip))
+
+
+def _search_nodes(
+    root: Any, is_leaf: Callable[[Any], bool], depth: float, skip: Callable[[Any], bool]
+) -> Iterator[Node]:
     traversal = Traversal({"": root}, SCRIPT_LIMITS._replace(depth=depth))
     for node in traversal:
         value = node.value
@@ -65,7 +68,7 @@ def search(
             continue
         if not issubclass(type(value), SCALARS):  # equal scalars may be one object, but are separate state
             traversal.expand(node)
-        yield node.keys[1:], value
+        yield node
 
 
 def _is_searched(kind: type) -> bool:
@@ -74,21 +77,49 @@ def _is_searched(kind: type) -> bool:
     return not issubclass(kind, OPAQUE) and not kind.__module__.startswith(("weft.", "logging"))
 
 
-def script_variables(is_leaf: Callable[[Any], bool]) -> dict[str, Any]:
-    """Search the script's variables, and return the values that satisfy ``is_leaf``, keyed by dotted name.
+class Variable(NamedTuple):
+    """A value of the script, and its place. The ``holder`` of a top-level variable is a frame."""
 
-    Datasets and DataLoaders are not searched.
+    holder: Any
+    key: Any
+    value: Any
+
+    def assign(self, value: Any) -> None:
+        if not isinstance(self.holder, FrameType):
+            assign(self.holder, self.key, value)
+        elif self.key not in self.holder.f_locals:
+            self.holder.f_globals[self.key] = value
+        else:
+            self.holder.f_locals[self.key] = value
+            if sys.version_info < (3, 13):  # where f_locals is a copy
+                ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self.holder), ctypes.c_int(0))
+
+
+def find_variables(is_leaf: Callable[[Any], bool], frames: Iterable[FrameType] | None = None) -> dict[str, Variable]:
+    """Search the variables of ``frames``, and return those that satisfy ``is_leaf``, keyed by dotted name.
+
+    The default is the script's frames in the current stack. Datasets and DataLoaders are not searched.
     """
-    variables: dict[str, Any] = {}
-    for frame in script_frames():
-        variables = frame.f_globals | dict(frame.f_locals) | variables
-    variables = {name: value for name, value in variables.items() if type(name) is str and not name.startswith("__")}
-    matches = search(SimpleNamespace(**variables), is_leaf, skip=lambda value: isinstance(value, Dataset | DataLoader))
+    roots: dict[str, Variable] = {}
+    for frame in script_frames() if frames is None else frames:
+        values = frame.f_globals | dict(frame.f_locals)
+        roots = {name: Variable(frame, name, value) for name, value in values.items()} | roots
+    variables = {name: each.value for name, each in roots.items() if type(name) is str and not name.startswith("__")}
     named = {}
-    for keys, value in matches:
+    for node in _search_nodes(SimpleNamespace(**variables), is_leaf, MAX_DEPTH, _is_data):
         with contextlib.suppress(Exception):  # the key of a dict may be any object
-            named[".".join(map(str, keys))] = value
+            name = ".".join(map(str, node.keys[1:]))
+            named[name] = roots[name] if node.depth == 1 else Variable(node.holder, node.keys[-1], node.value)
     return named
+
+
+def _is_data(value: Any) -> bool:
+    return isinstance(value, Dataset | DataLoader)
+
+
+def script_variables(is_leaf: Callable[[Any], bool]) -> dict[str, Any]:
+    """Return the values that ``find_variables`` finds."""
+    return {name: each.value for name, each in find_variables(is_leaf).items()}
 
 
 def is_generator(value: Any) -> bool:
@@ -210,76 +241,3 @@ def is_same(first: Any, second: Any) -> bool:
     if isinstance(first, dict):
         return first.keys() == second.keys() and all(is_same(first[key], second[key]) for key in first)
     return bool(first == second)
-
-
-class UnsavedState:
-    """A detector of variables that change during training but are not checkpointed, such as an EMA of the model."""
-
-    def __init__(self, model: nn.Module) -> None:
-        self.model = model
-        self._all_shapes = [p.shape for p in model.parameters()]
-        self._trained_shapes = [p.shape for p in model.parameters() if p.requires_grad]
-        self._first_seen: dict[int | str, str] = {}  # fingerprints, by the id of a value and by its name
-
-    def _is_state(self, value: Any) -> bool:
-        if isinstance(value, dict | list) and 0 < len(value) <= MAX_ITEMS:  # a copy of the weights
-            tensors = list(children_of(value).values())
-            if not all(isinstance(each, Tensor) for each in tensors):
-                return False
-            shapes = [each.shape for each in tensors]
-            if shapes in (self._all_shapes, self._trained_shapes):
-                return True
-            return isinstance(value, dict) and self._has_parameter_names(value)
-        if is_generator(value):
-            return True
-        return hasattr(type(value), "state_dict") and not isinstance(value, FOUND_ANYWAY)
-
-    def _has_parameter_names(self, value: Mapping[Any, Any]) -> bool:
-        return all(name in value for name, p in self.model.named_parameters() if p.requires_grad)
-
-    def remember(self) -> None:
-        """Record the variables' values at the start of training."""
-        self.changed([], {})
-
-    def changed(self, covered: list[Any], values: Mapping[str, Any]) -> list[str]:
-        """Return the names of the variables that have changed since they were first seen, but are not checkpointed.
-
-        Args:
-            covered: The objects that the checkpoint already includes.
-            values: The values that the script passed to ``run.save``. A variable whose state is among them counts as
-                saved.
-        """
-        known = {id(each) for each in (*covered, *self.model.parameters(), *self.model.buffers())}
-        saved = [leaf for leaf in tree_leaves(dict(values)) if type(leaf) in (Tensor, nn.Parameter)]
-        pointers = {leaf.data_ptr() for leaf in (*saved, *self.model.parameters()) if leaf.layout is torch.strided}
-        changed = []
-        for name, value in script_variables(self._is_state).items():
-            if id(value) in known or name.rpartition(".")[2] in values:
-                continue
-            now = None
-            with contextlib.suppress(Exception):  # a value that cannot be read is not checked
-                now = self._fingerprint(value, known, pointers)
-            if now is None:
-                continue
-            first = self._first_seen.setdefault(id(value), now)
-            if self._first_seen.setdefault(name, first) != now:
-                changed.append(name)
-        return changed
-
-    @staticmethod
-    def _fingerprint(value: Any, known: set[int], pointers: set[int]) -> str | None:
-        """Return a fingerprint for detecting changes to ``value``, or None if its tensors are saved anyway.
-
-        This does not call ``state_dict()``, which may be a collective operation.
-        """
-        if is_generator(value):
-            return generator_state(value)
-        if isinstance(value, nn.Module):
-            parts: list[Any] = [*value.parameters(), *value.buffers()]
-        else:
-            parts = [part for _, part in search(value, lambda part: isinstance(part, Tensor | int | float))]
-        tensors = [each for each in parts if type(each) in (Tensor, nn.Parameter) and id(each) not in known]
-        tensors = [each for each in tensors if each.layout is torch.strided and not each.is_meta]
-        if any(each.data_ptr() in pointers for each in tensors):
-            return None
-        return repr([checksum_of_samples(tensors), *(each for each in parts if isinstance(each, int | float))])

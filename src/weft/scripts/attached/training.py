@@ -27,7 +27,7 @@ from weft.scripts.attached.loop_timer import LoopTimer
 from weft.scripts.attached.loss_weighting import LossWeighting
 from weft.scripts.attached.optimizers import GradientStatus, PreparedOptimizers
 from weft.scripts.attached.random_numbers import WorkerRng
-from weft.scripts.attached.script_state import UnsavedState
+from weft.scripts.attached.script_objects import ScriptObjects
 from weft.scripts.attached.step_hooks import StepHooks
 from weft.scripts.attached.strategy import Strategy, is_power_of_two
 from weft.scripts.attached.training_setup import Setup
@@ -49,7 +49,7 @@ class Training:
         self.optimizers = PreparedOptimizers(setup.model)
         self.gradients = GradientStatus(self.optimizers)
         self.rng = WorkerRng(self.link.rank, setup.device)
-        self.unsaved = UnsavedState(setup.model)
+        self.objects = ScriptObjects(setup)
         self._timer = LoopTimer(self.link, setup.recorder)
         self._other_optimizers = OtherOptimizers(setup.lockstep)
         self._loss_checks = LossChecks(self.link.world, setup.reduction == "sum", setup.recorder.warn)
@@ -94,6 +94,7 @@ class Training:
         self.lockstep.skipping = False  # a loop needs all workers, so a skipped batch must raise an error
         self.lockstep.agree(Call.EPOCH)
         steps = self.lockstep.steps
+        self.objects.begin_pass()
         self.batches.begin_pass()
         if self.batches.share is None:
             self._loss_checks.forget_batches()
@@ -130,7 +131,7 @@ class Training:
         number = self.batches.count_training_batch()
         if number == 1:
             self._convert_batch_norms()  # the script may have converted its model after run.prepare
-            self.unsaved.remember()
+        self.objects.on_training_batch(number)
         if self.link.world == 1:
             return
 
