@@ -29,7 +29,7 @@ TRAINING = Feature(
         "torch.optim.lr_scheduler:ChainedScheduler": "_schedulers",
         "torch.optim.lr_scheduler:SequentialLR": "_milestones _schedulers",
         "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
-        "torch.utils._python_dispatch": "TorchDispatchMode _disable_current_modes",
+        "torch.utils._python_dispatch": "TorchDispatchMode _disable_current_modes _get_current_dispatch_mode",
         "torch.utils._pytree": "KeyPath keystr register_pytree_node tree_flatten tree_leaves tree_leaves_with_path "
         "tree_map tree_map_only tree_map_with_path tree_unflatten",
     },

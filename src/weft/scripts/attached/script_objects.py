@@ -416,7 +416,7 @@ def _entries_for(rank: int, parts: Mapping[str, Any]) -> dict[str, dict[str, Any
     """Return the saved objects of ``rank``. A new worker gets those of rank 0, but no generator that was only its."""
     first = parts[COMMON_PART].get("objects", {})
     if part_of(rank) in parts:
-        own = parts[part_of(rank)].get("objects", {})
+        own: dict[str, Any] = parts[part_of(rank)].get("objects", {})
         shared = [name for name, each in own.items() if each.get("state", {}) is None]
         return own | {name: own[name] | {"state": first[name]["state"]} for name in shared}
     others = [part.get("objects", {}) for name, part in parts.items() if name != COMMON_PART]
