@@ -39,6 +39,7 @@ class Check(enum.StrEnum):
     # A restore gives back what was saved.
     RESTORED_WEIGHTS = enum.auto()
     RESTORED_OPTIMIZER = enum.auto()
+    RESTORED_SCHEDULE = enum.auto()
     NEXT_EXAMPLES = enum.auto()
     WITNESS_LOSS = enum.auto()
     REPEATED_LOSSES = enum.auto()
