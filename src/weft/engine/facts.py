@@ -241,6 +241,16 @@ class DataFacts(msgspec.Struct, frozen=True, kw_only=True):
     owned: Sequence[int] = []  # training examples per worker, if shards make the counts unequal
 
 
+#: Where a schedule keeps its state, according to the preflight's simulation:
+#: - saved: in the scheduler's ``state_dict``
+#: - saved_at_first: likewise, but the run is longer than the simulation
+#: - in_task: maybe also in the task's attributes or declared state
+#: - hidden: also elsewhere, as in a closure
+#: - unrepeatable: the schedule is random, or has state that the simulation cannot reset
+#: - untested: it fails or changes a file without training
+ScheduleState = Literal["saved", "saved_at_first", "in_task", "hidden", "unrepeatable", "untested"]
+
+
 class TaskFacts(msgspec.Struct, frozen=True, kw_only=True):
     """What the task defines besides its model and its data."""
 
@@ -250,6 +260,7 @@ class TaskFacts(msgspec.Struct, frozen=True, kw_only=True):
     record: RunRecord = RunRecord()  # its options and hyperparameters
     unpinned_options: Mapping[str, Any] = {}  # its options without ``Config.pinned_options``
     learning_rate: str = ""  # the plan's description of the learning rate schedule
+    schedule_state: ScheduleState = "saved"
     schedule_metric: str = ""  # the validation metric that its scheduler monitors, if any
     sums: Mapping[str, tuple[int, ...]] = {}  # the shapes of the sums that Task.evaluate returns, by name
     metric_goals: Mapping[str, str] = {}  # "min", "max" or "" (unknown) for each metric

@@ -20,6 +20,7 @@ from weft.engine.optimizers.hyperparameters import adopt_hyperparameters
 from weft.engine.optimizers.metric_schedule import MetricSchedule, step_on_scores
 from weft.engine.optimizers.optimizer_state import load_optimizer_state_by_name, optimizer_state_by_name
 from weft.engine.state.model_state import first_names
+from weft.engine.state.schedule_replay import replay_schedule
 from weft.errors import ConfigError, WeftError
 from weft.job.validation import join_address
 from weft.patterns.federated.deployed import DeployedFederated
@@ -31,6 +32,7 @@ from weft.resilience.scoreboard import Scores
 from weft.sites import encodings, shared_attributes
 from weft.sites.federation import Federation
 from weft.sites.messages import Receipt
+from weft.task_support.progress import set_progress
 from weft.utils.manual_pages import with_page
 from weft.verification import Check
 
@@ -282,7 +284,9 @@ class ServedRun:
         state = resume.parts[COMMON_PART]
         check_same_model(state["model"], federation.model)
         federation.model.load_state_dict(load_scales(federation.model, state["model"]))
-        adopt_hyperparameters(resume, federation.optimizer, federation.schedule)
+        set_progress(federation.task, step=resume.step, epoch=resume.step)
+        adopt_hyperparameters(self.ctx, resume, federation.optimizer, federation.schedule)
+        replay_schedule(self.ctx, resume, federation.optimizer, federation.schedule)
         load_optimizer_state_by_name(federation.optimizer, federation.params, state["optimizer"])
         verifier = self.ctx.verifier
         verify_weights(verifier, federation.model.state_dict(), state["model"], first_names(federation.model))

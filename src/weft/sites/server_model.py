@@ -18,9 +18,11 @@ from weft.engine.model.batch_placement import enter_training, place_model
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.epoch_schedule import scheduler_of
 from weft.engine.optimizers.hyperparameters import record_hyperparameters
-from weft.engine.preflight.learning_rates import ROUNDS, RunLength, forecast_rates, largest_rate
+from weft.engine.optimizers.schedule_steps import ROUNDS
+from weft.engine.preflight.learning_rates import RunLength, forecast_rates, largest_rate
 from weft.engine.preflight.model import check_lazy, check_real, trainable
 from weft.engine.preflight.optimizer import check_optimizer, check_schedule, monitored_metric
+from weft.engine.preflight.schedule_state import find_schedule_state
 from weft.engine.task_setup import seed_model
 from weft.errors import ConfigError, TaskError
 from weft.job.task_digest import MAIN
@@ -115,6 +117,7 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
         mechanism = pattern.privacy.budget.calibrate(pattern.client_rate(len(sites)), pattern.rounds)
         noise = [NoisePlan(*mechanism, pattern.rounds)]
     length = RunLength(pattern.rounds, ROUNDS)
+    schedule_state = find_schedule_state(task, Parameters(params), length, scheduler_of(schedule))
     rates, warning = forecast_rates(task, Parameters(params), length, scheduler_of(schedule), largest_rate(optimizer))
     facts = Facts(
         model=ModelFacts(
@@ -130,6 +133,7 @@ def facts_without_data(task: Task, pattern: DeployedFederated, config: Config) -
             metric_goals=goals,
             schedule_metric=monitored_metric(task, mode, goals),
             learning_rate=rates,
+            schedule_state=schedule_state,
             record=record_hyperparameters(optimizer, schedule),
         ),
     )

@@ -126,6 +126,12 @@ def current_step(task: Any) -> int:
     return int(progress_of(task)._values["step"])
 
 
+def current_position(task: Any) -> tuple[int, int]:
+    """Return the arguments of ``set_position`` that give the current step and epoch."""
+    values = progress_of(task)._values
+    return values["step"], values["epoch"]
+
+
 def read_fields(task: Any) -> set[str]:
     """Return the live set of the fields that the task's code has read."""
     return progress_of(task)._read_fields

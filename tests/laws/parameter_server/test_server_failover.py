@@ -15,6 +15,7 @@ import pytest
 import torch
 from tests.support.patterns import simulated_servers
 from tests.support.reference import Odd, Regression, distance, train_reference
+from tests.support.schedules import Scheduled
 from tests.support.tiers import rest_full, rest_soak
 from torch import nn
 
@@ -341,6 +342,17 @@ def test_second_server_can_fail_after_re_replication() -> None:
         )
     assert [kind for _, kind, _, _ in history.log] == ["kill", "kill"]
     assert [distance(final, reference(Regression)) <= EQUAL for final in history.final_models] == [True]
+
+
+@pytest.mark.full
+def test_a_copied_shard_continues_a_schedule_with_a_closure() -> None:
+    make = functools.partial(Scheduled, "closure")
+    faults = [simulated_servers.Fault("kill", 2, 20), simulated_servers.Fault("kill", 3, 75)]
+    with pytest.MonkeyPatch.context() as patch:
+        history = simulated_servers.run(
+            patch, make(), ParameterServer(servers=3, replicas=2), 2, 1, faults, steps=STEPS
+        )
+    assert [distance(final, reference(make)) <= EQUAL for final in history.final_models] == [True]
 
 
 @pytest.mark.full

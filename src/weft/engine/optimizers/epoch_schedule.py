@@ -24,6 +24,7 @@ class EpochSchedule:
         self.scheduler = scheduler
         self.completed_epochs = completed_epochs
         self.epoch = 0
+        self.step_scheduler: Callable[[], None] = scheduler.step  # a watcher may replace this
 
     def step(self) -> None:
         self.advance_to(self.completed_epochs() if self.completed_epochs else self.epoch + 1)
@@ -32,7 +33,7 @@ class EpochSchedule:
         while self.epoch < epoch:
             # After a resume, this may precede the first update, about which torch would warn.
             self.scheduler.optimizer._opt_called = True  # type: ignore[attr-defined]
-            self.scheduler.step()
+            self.step_scheduler()
             self.epoch += 1
 
     def state_dict(self) -> dict[str, Any]:

@@ -10,10 +10,11 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from weft.config import COMMON_PART
-from weft.engine.context import Resume
-from weft.engine.optimizers.epoch_schedule import scheduler_of
+from weft.engine.context import Context, Resume
+from weft.engine.optimizers.epoch_schedule import EpochSchedule, scheduler_of
 from weft.engine.optimizers.metric_schedule import MetricSchedule
 from weft.engine.optimizers.optimizer_state import inner_optimizers, options_of
+from weft.engine.optimizers.schedule_steps import fast_forward
 from weft.task import PerEpoch
 from weft.utils.run_record import SCHEDULER, RunRecord, plain_value
 
@@ -42,7 +43,7 @@ def record_hyperparameters(optimizer: Optimizer, schedule: LRScheduler | PerEpoc
     )
 
 
-def adopt_hyperparameters(resume: Resume, optimizer: Optimizer, schedule: Any) -> None:
+def adopt_hyperparameters(ctx: Context, resume: Resume, optimizer: Optimizer, schedule: Any) -> None:
     """Replace the values of ``resume.changed`` in a checkpoint with those of a new optimizer and scheduler.
 
     Call this before loading the checkpoint into them. All other entries keep their saved values, because some
@@ -62,19 +63,11 @@ def adopt_hyperparameters(resume: Resume, optimizer: Optimizer, schedule: Any) -
     elif SCHEDULER in keys:
         keys |= {"lr", "initial_lr"}
         if schedule is not None:
-            keys |= fast_forward(optimizer, schedule, resume.step)
+            completed_epochs = schedule.completed_epochs if isinstance(schedule, EpochSchedule) else None
+            keys |= fast_forward(ctx, optimizer, schedule, completed_epochs() if completed_epochs else resume.step)
             common["schedule"] = schedule.state_dict()
 
     for part in resume.parts.values():  # under some patterns, every worker has saved an optimizer
         if "optimizer" in part:
             for saved, group in zip(part["optimizer"]["param_groups"], optimizer.param_groups):
                 saved.update({key: group[key] for key in keys & group.keys()})
-
-
-def fast_forward(optimizer: Optimizer, schedule: LRScheduler, steps: int) -> set[str]:
-    """Step a new scheduler without training, and return the names of the hyperparameters that it has set."""
-    before = options_of(optimizer)
-    optimizer._opt_called = True  # type: ignore[attr-defined]  # or the scheduler would warn about that
-    for _ in range(steps):
-        schedule.step()
-    return {key for old, new in zip(before, options_of(optimizer)) for key in new if new[key] is not old.get(key)}

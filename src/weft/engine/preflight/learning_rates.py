@@ -7,7 +7,7 @@ import time
 import warnings
 from bisect import bisect_right
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from copy import copy
 from typing import Any, NamedTuple
 
@@ -17,7 +17,11 @@ from torch.optim import Optimizer, lr_scheduler
 from weft.config import Sampling
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.epoch_schedule import scheduler_of
+from weft.engine.optimizers.optimizer_state import options_of
+from weft.engine.optimizers.schedule_steps import ROUNDS, position_of
 from weft.engine.preflight.later_steps import SideEffectBlocked, blocking_side_effects
+from weft.engine.side_effects import undoing
+from weft.engine.state.schedule_trial import Point, copy_of, plan_schedule_undos, runs_users_code
 from weft.task import Parameters, PerEpoch, Task
 from weft.task_support.progress import progress_at
 from weft.utils.tracebacks import one_line
@@ -27,7 +31,6 @@ MAX_STEPPING_S = 2.0  # a custom scheduler may be slow
 SAMPLES = 1000
 VANISHED = 0.0101  # of the peak; this includes two decays by a factor of 10
 EARLY = 0.25  # of the run
-ROUNDS = Sampling(batch=1, epoch_steps=[1])  # each round of a federated run counts as an epoch
 
 #: Schedulers for which ``step(count)`` gives the same rate as ``count`` steps.
 SEEKABLE = (
@@ -63,6 +66,7 @@ class DryRun:
 
     Attributes:
         count: The number of rates that the scheduler sets, which is one per update or one per epoch.
+        start: The optimizer's options and the task's attributes from before the task built the scheduler.
     """
 
     def __init__(self, task: Task, params: Parameters, length: RunLength) -> None:
@@ -72,6 +76,7 @@ class DryRun:
         self._epochs = length.epochs
         with self._at(0):
             self.optimizer = build_optimizer(self.task, params)
+            self.start = Point({}, copy_of(options_of(self.optimizer)), dict(vars(self.task)))
             schedule = self.task.schedule(self.optimizer, length.steps)
         self.scheduler = scheduler_of(schedule)
         self.is_per_epoch = isinstance(schedule, PerEpoch)
@@ -92,7 +97,12 @@ class DryRun:
             yield step
 
     def step_of(self, index: int) -> int:
-        return round(self.length.sampling.steps_in(index)) if self.is_per_epoch and self._epochs else index
+        step, _ = position_of(index, self.length.sampling, self.is_per_epoch)
+        return step
+
+    def undoing_steps(self) -> AbstractContextManager[None]:
+        """Return a context after which the global variables of the schedule are as they were, for the next dry run."""
+        return undoing(plan_schedule_undos(self.task, self.scheduler) if runs_users_code(self.scheduler) else [])
 
     def seek(self, index: int) -> bool:
         """Skip ahead to a later rate. Return False if the scheduler cannot do that."""
@@ -121,20 +131,22 @@ class DryRun:
 def find_lr_drop(run: DryRun) -> int | None:
     """Return the first step whose learning rate is at most half of a positive peak, or None if there is none."""
     highest = 0.0
-    for step in run:
-        rate = float(run.optimizer.param_groups[0]["lr"])
-        if highest > 0 and rate <= highest / 2:
-            return step
-        highest = max(highest, rate)
+    with run.undoing_steps():
+        for step in run:
+            rate = float(run.optimizer.param_groups[0]["lr"])
+            if highest > 0 and rate <= highest / 2:
+                return step
+            highest = max(highest, rate)
     return None
 
 
 def lr_at(run: DryRun, step: int) -> float | None:
     """Return the learning rate after ``step`` updates, or None if that is not known in advance."""
     if run.has_known_steps and step < run.length.steps:
-        for index, _ in enumerate(run):
-            if run.step_of(index + 1) > step:
-                return float(run.optimizer.param_groups[0]["lr"])
+        with run.undoing_steps():
+            for index, _ in enumerate(run):
+                if run.step_of(index + 1) > step:
+                    return float(run.optimizer.param_groups[0]["lr"])
     return None
 
 

@@ -24,6 +24,7 @@ from weft.engine.optimizers.optimizer_state import options_of
 from weft.engine.optimizers.state_dtypes import adopt_dtypes
 from weft.engine.state.model_state import ModelState
 from weft.engine.state.saved_attributes import SavedAttributes
+from weft.engine.state.schedule_replay import replay_schedule
 from weft.engine.state.task_hooks import TASK_STATE, TaskHooks
 from weft.engine.step.exchange import WorkerModel
 from weft.engine.step.training_data import TrainingData
@@ -96,7 +97,8 @@ class TrainingState:
     def restore(self, resume: Resume) -> None:
         """Load a checkpoint saved by any pattern. Raise CheckpointError if it is for a different model."""
         worker = self.worker
-        adopt_hyperparameters(resume, worker.optimizer, self.schedule)
+        adopt_hyperparameters(worker.ctx, resume, worker.optimizer, self.schedule)
+        replay_schedule(worker.ctx, resume, worker.optimizer, self.schedule)
         state = resume.parts[COMMON_PART]
 
         # Restore the model and its optimization.

@@ -17,7 +17,7 @@ from weft.config import COMMON_PART
 from weft.engine.attributes.extra_state import tensors_of
 from weft.engine.attributes.worker_attributes import ATTRIBUTES
 from weft.engine.checks.restored_state import verify_optimizer, verify_weights
-from weft.engine.context import Context
+from weft.engine.context import Context, Resume
 from weft.engine.facts import Facts
 from weft.engine.gradients.collected_gradients import summed_rows
 from weft.engine.inspection.rng_state import optimizer_step_rng
@@ -30,6 +30,7 @@ from weft.engine.optimizers.optimizer_state import NO_PARAMETER, load_optimizer_
 from weft.engine.optimizers.parameter_replacement import replaced_parameters
 from weft.engine.optimizers.state_dtypes import adopt_dtypes
 from weft.engine.state.model_state import first_names, load_weights, retie_weights
+from weft.engine.state.schedule_replay import replay_schedule
 from weft.engine.step.exchange import needs_exact_weights, trainable
 from weft.engine.task_setup import call_data, seed_model
 from weft.errors import Incompatible
@@ -76,6 +77,7 @@ class FullModel:
         #: Whether each worker divides its gradients by its own weight, because it cannot know those of the others.
         self.receives_means = needs_exact_weights(ctx)
         assert ctx.elastic.endpoint is not None
+        self.ctx = ctx
         self.task = ctx.task
         self.total_steps = ctx.total_steps
         self.endpoint = ctx.elastic.endpoint
@@ -142,8 +144,9 @@ class FullModel:
         if self.resume is not None:
             saved = self.resume.parts[COMMON_PART]
             set_progress(self.task, step=self.version)
-            adopt_hyperparameters(self.resume, optimizer, schedule)
             adopt_dtypes(saved["optimizer"], saved["model"], optimizer, params)
+            adopt_hyperparameters(self.ctx, self.resume, optimizer, schedule)
+            replay_schedule(self.ctx, self.resume, optimizer, schedule)
             load_optimizer_state_by_name(optimizer, params, self.sliced.take_optimizer_state(saved["optimizer"]))
             verify_optimizer(self.verifier, optimizer_state_by_name(optimizer, params), saved["optimizer"])
             if schedule is not None and saved["schedule"] is not None:
@@ -193,6 +196,7 @@ class ShardStore:
         self.step_draws = full_model.step_draws
         first = next(iter(layout.pieces), None)
         self.part = () if pattern.servers == 1 or first is None else (first.name, first.start)
+        self.full_model = full_model
         self.task = full_model.task
         self.version = full_model.version
         self.squared_norm = 0.0  # the squared norm of the pending or last applied gradient
@@ -477,10 +481,13 @@ class ShardStore:
             values.copy_(state["values"][piece.name].view(values.shape))
         for fact, running in zip(self.layout.running, self.running, strict=True):
             running.copy_(state["running"][fact.name])
-        load_optimizer_state_by_name(self.optimizer, self.stepped, state["optimizer"])
         if self.schedule is not None:
+            set_progress(self.task, step=version)
+            transfer = Resume(version, world=0, parts={COMMON_PART: state}, meta={})
+            replay_schedule(self.full_model.ctx, transfer, self.optimizer, self.schedule)
             self.schedule.load_state_dict(state["schedule"])
         self.attributes.load(state[ATTRIBUTES], self._verifier)
+        load_optimizer_state_by_name(self.optimizer, self.stepped, state["optimizer"])
         self.version = version
         self.versions.clear()
         self.ahead = None

@@ -35,6 +35,7 @@ from weft.engine.preflight.optimizer import has_momentum, momentum_before
 from weft.engine.preflight.phases.batch_division import DivisionFindings
 from weft.engine.preflight.phases.setup import DataSetup, ModelSetup, OptimizerSetup, Setup, Workspace
 from weft.engine.preflight.phases.training import TrainingFindings
+from weft.engine.preflight.schedule_state import find_schedule_state
 from weft.engine.preflight.tried_task import TriedTask
 from weft.machine.linux import processor_name
 from weft.task import Parameters
@@ -242,10 +243,11 @@ def add_learning_rate(trial: TriedTask, setup: Setup, facts: Facts) -> Facts:
     """Add the course of the learning rate. Call this last, because a custom scheduler may change the model."""
     length = final_length(trial, setup, facts)
     largest_lr = setup.optimizer.largest_lr
+    state = find_schedule_state(trial.task, Parameters(trial.params), length, trial.schedule)
     text, warning = forecast_rates(trial.task, Parameters(trial.params), length, trial.schedule, largest_lr)
     if warning:
         facts = facts.with_warnings(with_page(warning, "recipes"))
-    return facts.with_task(learning_rate=text)
+    return facts.with_task(learning_rate=text, schedule_state=state)
 
 
 def add_resumed_lr(trial: TriedTask, setup: Setup, facts: Facts, resume_step: int) -> Facts:

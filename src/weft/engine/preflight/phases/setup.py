@@ -23,12 +23,13 @@ from weft.engine.model.parameters import check_not_compiled
 from weft.engine.optimizers.combined_optimizer import build_optimizer
 from weft.engine.optimizers.epoch_schedule import declared_schedule, scheduler_of
 from weft.engine.optimizers.hyperparameters import record_hyperparameters
+from weft.engine.optimizers.schedule_steps import ROUNDS
 from weft.engine.preflight.abridgement import Abridgement
 from weft.engine.preflight.block_options import prepare_blocks
 from weft.engine.preflight.data import Data, load_data
 from weft.engine.preflight.data_samples import samples_of
 from weft.engine.preflight.later_steps import Timeline
-from weft.engine.preflight.learning_rates import ROUNDS, DryRun, RunLength, find_lr_drop, largest_rate
+from weft.engine.preflight.learning_rates import DryRun, RunLength, find_lr_drop, largest_rate
 from weft.engine.preflight.mixed_precision import autocasting, check_master_weights
 from weft.engine.preflight.model import ModelBuilder, make_model, trainable
 from weft.engine.preflight.optimizer import (
