@@ -490,6 +490,7 @@ class SwitchingPayload(TypedDict):
 
     refusal: str  # why they continue, or "" if they have saved and will exit
     why_same_layout: str  # why only the batch sizes or the stages may change, or ""
+    is_unasked: NotRequired[bool]  # a worker announces that it would refuse
 
 
 class SwitchedPayload(TypedDict):

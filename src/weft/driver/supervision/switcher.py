@@ -97,6 +97,7 @@ class Switcher:
         self._request: Request | None = None
         self._probation: Probation | None = None
         self._is_refused = False
+        self._known_refusal = ""  # which a worker of any attempt has announced
         self._why_same_layout = ""
         self._layout_changes = 0
         self._failures = 0
@@ -140,6 +141,8 @@ class Switcher:
                 self._judge(list(self._meter.samples))
         elif event.kind == "balance" and self._meter is not None:
             self._meter.clear()
+        elif event.kind == "switching" and event.values.get("is_unasked"):
+            self._known_refusal = event.values["refusal"]
         elif event.kind == "switching":
             self._on_answer(event.values["refusal"])
             self._why_same_layout = event.values["why_same_layout"]
@@ -200,6 +203,10 @@ class Switcher:
         return Request(proposal, replannings[0]) if proposal else None
 
     def _ask(self) -> None:
+        assert self._prepared is not None
+        if refusal := self._known_refusal or why_restart_loses_state(self._prepared):
+            self._on_answer(refusal)
+            return
         self._requested_at = time.monotonic()
         self.session.signal(SWITCH, member=0)
 
@@ -208,6 +215,7 @@ class Switcher:
             self.has_stopped = True
             return
         self._is_refused = True
+        self._request = None
         self._meter = None
         self._probation = None
         text = f"A switch would make this run faster, but --pattern auto makes none, because {refusal}"
@@ -348,4 +356,9 @@ def can_switch(prepared: Prepared) -> bool:
     config = prepared.config
     if config.auto is None or prepared.choices is None or config.available_workers == 1:
         return False
-    return config.restarts != 0 and config.cluster != "inprocess" and not prepared.facts.findings.unsaved
+    return config.restarts != 0 and config.cluster != "inprocess"
+
+
+def why_restart_loses_state(prepared: Prepared) -> str:
+    unsaved = prepared.facts.findings.unsaved
+    return unsaved and f"a restart would lose state. {unsaved}"

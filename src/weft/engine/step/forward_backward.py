@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -72,6 +72,8 @@ class ForwardBackward:
     hides_draws = False
     #: Whether gradients stay on this worker until they are accumulated, so that hooks on the parameters can scale them.
     has_local_gradients = True
+    #: The names of the parameters that the loss has written to, if these passes hide that from a ``WriteWatcher``.
+    written_parameters: Collection[str] = ()
 
     def __init__(self, worker: WorkerModel, precision: Precision) -> None:
         self.worker = worker

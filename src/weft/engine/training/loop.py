@@ -20,7 +20,6 @@ from weft.engine.attributes.worker_attributes import DIFFERING
 from weft.engine.checks.witness import recording_witness, verify_witness
 from weft.engine.context import Context, SafePoint, StepReport
 from weft.engine.optimizers.metric_schedule import step_on_scores
-from weft.engine.state.unrestored_state import objection_to_switch
 from weft.engine.step.exchange import Exchange
 from weft.engine.step.memory_meter import MemoryMeter
 from weft.engine.step.traffic_meter import Meter
@@ -141,7 +140,7 @@ class SafePoints:
         self.replica = replica
         self.exchange = exchange
         self.step_schedule = partial(step_on_scores, replica.schedule)
-        self.object_to_switch = partial(objection_to_switch, replica, replica.hooks, replica.attributes)
+        self.object_to_switch = partial(replica.switch_risks.objection, replica.hooks, replica.attributes)
 
     def is_due_at_start(self) -> bool:
         """Return True if the run has resumed at a step whose evaluation or pause may not have happened yet."""

@@ -36,6 +36,7 @@ from weft.engine.optimizers.metric_schedule import make_schedule
 from weft.engine.optimizers.optimizer_state import optimizer_state_by_name
 from weft.engine.state.model_state import ModelState, first_names
 from weft.engine.state.saved_attributes import SavedAttributes
+from weft.engine.state.switch_risks import SwitchRisks
 from weft.engine.state.task_hooks import TaskHooks
 from weft.engine.state.training_state import TrainingState
 from weft.engine.step.exchange import WorkerModel
@@ -141,7 +142,9 @@ class Replica(WorkerModel):
         # Build the optimizer.
         mark_start("building the optimizer and the sampler")
         self.optimizer = self._make_optimizer()
+        self.switch_risks = SwitchRisks(self)
         self.schedule = self._make_schedule()
+        self._step_schedule = self.switch_risks.watch_schedule(self.schedule)
         self.optimizer_state = partial(optimizer_state_by_name, self.optimizer, self.params)
         self._stepped: Mapping[str, nn.Parameter] = self.params
         self.hooks = self._make_hooks()
@@ -262,7 +265,10 @@ class Replica(WorkerModel):
         if self.ctx.facts.grouping is not None:
             recheck_grouping(self._recheck_passes, self.ctx.facts.grouping, draw.indices)
         self.division_check.before_step(draw.indices, self.memory)
-        with adding_rows(self._tables) if self._tables else nullcontext():
+        with (
+            self.switch_risks.watching_writes(self.passes),
+            adding_rows(self._tables) if self._tables else nullcontext(),
+        ):
             loss = self.passes.run(self.data, draw.indices)
         self.check_task_writes()
         update = Update({}, loss.weight, self.step, self.ctx.rank)
@@ -321,8 +327,7 @@ class Replica(WorkerModel):
         """Move the scheduler and the step count to the next step."""
         self.step += 1
         self.publish_progress()
-        if self.schedule is not None:
-            self.schedule.step()
+        self._step_schedule()
 
     def skip_step(self) -> None:
         draw = self.data.feed.next()

@@ -30,6 +30,7 @@ class PipelinePasses(SplitPasses):
     def __init__(self, worker: WorkerModel, precision: Precision, pipeline: PipelineAxis, axes: Sequence[Axis]) -> None:
         super().__init__(worker, precision, pipeline.position, axes)
         self.pipeline = pipeline
+        self.written_parameters = pipeline.executor.writes.written
 
     def run(self, data: TrainingData, indices: Indices) -> LocalLoss:
         worker = self.worker

@@ -12,11 +12,16 @@ from weft.patterns.model_parallel.pipeline.stage_runner import StagedModel
 
 
 class StageWrites:
-    """Watches the calls of one worker's stages."""
+    """Watches the calls of one worker's stages.
+
+    Attributes:
+        written: The names of all parameters that the loss has written to in training.
+    """
 
     def __init__(self, staged: StagedModel, shared: SharedParameters) -> None:
         self.staged = staged
         self.shared = shared
+        self.written: set[str] = set()
         self._watcher = WriteWatcher()
         self._changed: set[str] = set()  # in this step
 
@@ -32,6 +37,8 @@ class StageWrites:
             yield
         finally:  # the call is repeated after a surprise, but its writes are not undone
             for write in self._watcher.end(hidden=self.staged.rewritten):
+                if piece is not None:
+                    self.written.add(write.name)
                 if why := self._why_wrong(write, piece, has_pending_backward):
                     raise Incompatible(
                         f"{type(self.staged.task).__name__} {write.describe()}, but {why}. Move the write to the "
