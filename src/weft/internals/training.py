@@ -27,6 +27,7 @@ TRAINING = Feature(
         "torch.nn.modules.module": "_EXTRA_STATE_KEY_SUFFIX",
         "torch.optim:Optimizer": "_optimizer_step_post_hooks _optimizer_step_pre_hooks",
         "torch.optim.lr_scheduler:ChainedScheduler": "_schedulers",
+        "torch.optim.lr_scheduler:LRScheduler": "_last_lr",
         "torch.optim.lr_scheduler:SequentialLR": "_milestones _schedulers",
         "torch.optim.optimizer": "_global_optimizer_post_hooks _global_optimizer_pre_hooks",
         "torch.utils._python_dispatch": "TorchDispatchMode _disable_current_modes _get_current_dispatch_mode",

@@ -28,8 +28,8 @@ from weft.task import Task
 from weft.task_support.progress import progress_at, set_position
 from weft.utils.run_record import plain_value
 
-#: The attributes in which torch's schedulers keep a function of the user.
-FUNCTIONS = ("lr_lambdas", "_scale_fn_custom")
+#: The schedulers of torch that may call a function of the user.
+WITH_FUNCTIONS = (lr_scheduler.LambdaLR, lr_scheduler.MultiplicativeLR, lr_scheduler.CyclicLR)
 
 
 class Point(NamedTuple):
@@ -69,7 +69,7 @@ def runs_users_code(schedule: Any) -> bool:
     if schedule is None or isinstance(schedule, MetricSchedule | lr_scheduler.ReduceLROnPlateau):
         return False
     return any(
-        type(each).__module__ != lr_scheduler.__name__ or any(vars(each).get(name) for name in FUNCTIONS)
+        type(each).__module__ != lr_scheduler.__name__ or isinstance(each, WITH_FUNCTIONS)
         for each in schedulers_in(schedule)
     )
 
