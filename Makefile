@@ -22,7 +22,12 @@ EXTRAS_dev := dev,examples,tensorboard,mlflow,wandb,pretrained,prometheus
 	$(BIN)/python -m pip install -c constraints.txt -e ".[$(EXTRAS_$*)]"
 	touch $@
 
-install: .venv/.installed-dev
+# transformers imports torchao wherever it is installed, which is slow and noisy. So only its own test can find it.
+.venv/torchao: .venv/.installed-dev
+	$(BIN)/python -m pip install -c constraints.txt --no-deps --upgrade --target $@ torchao
+	touch $@
+
+install: .venv/.installed-dev .venv/torchao
 
 # Compare patterns on two simulated machines with a slow link, and recover from a killed worker.
 # The link is more accurate with tc, which some distributions keep off an ordinary user's PATH.

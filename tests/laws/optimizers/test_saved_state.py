@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import collections
+import sys
 from functools import partial
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -162,7 +164,8 @@ class EightBit(weft.Task):
 
 
 @pytest.mark.multiprocess
-def test_the_8_bit_adamw_of_torchao_resumes_exactly(tmp_path):
+def test_the_8_bit_adamw_of_torchao_resumes_exactly(tmp_path, monkeypatch):
+    monkeypatch.syspath_prepend(Path(sys.prefix, "torchao"))  # see the Makefile
     pytest.importorskip("torchao")
     settings = {"workers": 2, "batch": 16}
     weft.run(EightBit(), steps=STEPS, run_dir=tmp_path / "whole", **settings)
