@@ -110,9 +110,10 @@ class SafePointHandler:
         is_last = point.ended or point.stop or ends_early
         if point.snapshot and not (is_last or point.switch):
             self.reporter.flush()  # a restart does not repeat these steps, so they must be reported now
-            self.reporter.saved_step = point.version
             with self._span("save"):
                 self.saver.snapshot(point, self.link, self.board.scores)
+        if point.snapshot or is_save_due(point, self.job) or self.board.counts(point.version):
+            self.reporter.saved_step = point.version
         self.handled_step = max(self.handled_step, point.version)
         return ends_early
 
