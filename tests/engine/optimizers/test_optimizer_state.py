@@ -163,11 +163,9 @@ def test_only_state_without_a_dtype_of_its_own_follows_a_changed_model(make, key
         ([torch.ones(2), "mean"], "differed"),
     ],
 )
-def test_the_check_of_a_restore_sees_a_changed_dtype(monkeypatch, live, outcome) -> None:
+def test_the_check_of_a_restore_sees_a_changed_dtype(live, outcome) -> None:
     outcomes = []
-    verifier = Verifier(print)
-    monkeypatch.setattr(verifier, "passed", lambda *_: outcomes.append("checked"))
-    monkeypatch.setattr(verifier, "mismatch", lambda *_, **__: outcomes.append("differed"))
+    verifier = Verifier(lambda kind, **values: outcomes.append(values["outcome"]))
     verify_optimizer(verifier, {"state": {"a": {"x": live}}}, {"state": {"a": {"x": [torch.ones(2), "sum"]}}})
     assert outcomes == [outcome]
 

@@ -47,6 +47,7 @@ class AttributeState:
     Args:
         has_declared_state: Whether the task has a ``state_dict``, so that most of its attributes are not saved here.
         device: Where the model computes. The default is the device of its first parameter.
+        skips_model_state: Whether to ignore that a parameter or a persistent buffer has been replaced, as by FSDP.
     """
 
     def __init__(
@@ -57,6 +58,7 @@ class AttributeState:
         schedule: LRScheduler | None = None,
         has_declared_state: bool = False,
         device: torch.device | None = None,
+        skips_model_state: bool = False,
     ) -> None:
         self.optimizer = optimizer
         self.schedule = schedule
@@ -67,16 +69,25 @@ class AttributeState:
         self.codec = ChangeCodec(self.params | buffers, device)
         self.roots = _roots(task, model, optimizer)
         self.optimizer_roots = [name for name, root in self.roots.items() if isinstance(root, Optimizer)]
+        self._declared = task if has_declared_state else object()
         if has_declared_state:  # an object that the model also holds must belong to the model
             self.roots["self"] = self.roots.pop("self")
+        self._skipped: set[tuple[str, ...]] = set()
+        if skips_model_state:
+            self._skipped = {(name, "_parameters") for name, _ in model.named_modules(prefix="model")}
+            for name in saved:
+                module, _, key = f"model.{name}".rpartition(".")
+                self._skipped.add((module, "_buffers", key))
         self.baseline = self._snapshots()
 
-    def _snapshots(self) -> dict[str, ValueSnapshot]:
-        def skip_parameters(node: Node) -> ValueSnapshot | None:  # FSDP replaces them with its gathered copies
-            is_of_model = node.depth == 1 and node.keys[0].startswith("model")
-            return ValueSnapshot(NO_STATE) if is_of_model and node.keys[1] == "_parameters" else None
+    def _inspect(self, node: Node) -> ValueSnapshot | Mapping[Any, Any] | None:
+        if node.depth == 0 and node.value is self._declared:
+            return children_of(node.value)  # instead of its state_dict
+        is_skipped = node.depth < 3 and isinstance(node.keys[-1], str) and node.keys in self._skipped
+        return ValueSnapshot(NO_STATE) if is_skipped else None
 
-        snapshots = take_snapshots(self.roots, self.codec.tensor_names, self.optimizer, self.schedule, skip_parameters)
+    def _snapshots(self) -> dict[str, ValueSnapshot]:
+        snapshots = take_snapshots(self.roots, self.codec.tensor_names, self.optimizer, self.schedule, self._inspect)
         frozen = [name for name, p in self.params.items() if not p.requires_grad]
         return snapshots | {FROZEN: ValueSnapshot(list, frozen)}
 

@@ -15,7 +15,6 @@ from weft.engine.inspection.object_parts import COLLECTIONS, PLAIN, children_of,
 from weft.engine.inspection.rng_state import GENERATORS, generator_state
 from weft.engine.inspection.traversal import ATOMS, ATTRIBUTE_LIMITS, MAX_ITEMS, Node, Traversal, children, is_opaque
 from weft.engine.optimizers.combined_optimizer import CombinedOptimizer
-from weft.task import Task
 
 # Special values of ``ValueSnapshot.kind``
 SAVED = "saved"  # a tensor of the model, which is checkpointed separately
@@ -79,7 +78,7 @@ class _Search:
     def of_object(self, node: Node) -> ValueSnapshot:
         value = node.value
         # The state_dicts of modules and of the run's optimizers omit plain attributes, so those are searched instead.
-        is_searched = isinstance(value, nn.Module) or (node.depth == 0 and isinstance(value, Optimizer | Task))
+        is_searched = isinstance(value, nn.Module) or (node.depth == 0 and isinstance(value, Optimizer))
         if has_state_dict(value) and not is_searched:
             self.traversal.expand(node)
             state = type(value).__name__, value.state_dict()

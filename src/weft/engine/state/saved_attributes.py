@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import Any
 
+from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from weft.comm.link import all_gather_object
@@ -35,6 +36,7 @@ from weft.engine.attributes.worker_attributes import (
     unbound,
 )
 from weft.engine.context import Resume
+from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.model.config_changes import outside_configs
 from weft.engine.state.task_hooks import TaskHooks, state_part
 from weft.engine.step.exchange import WorkerModel
@@ -59,7 +61,9 @@ class SavedAttributes:
         self.hooks = hooks
         self.is_enabled = not (workload.has_private_data or workload.has_remote_data)
         self.saves_per_worker = self.is_enabled
-        self.tracker = AttributeState(ctx.task, worker.model, worker.optimizer, schedule, hooks.has_state, ctx.device)
+        self.tracker = AttributeState(
+            ctx.task, worker.model, worker.optimizer, schedule, hooks.has_state, ctx.device, skips_model_state=True
+        )
         self.registered = RegisteredHooks(worker.model, worker.optimizer)
         self._stage = digest_of(list(worker.params)) if workload.num_stages(ctx.world) > 1 else ""
         self._history: dict[Place, tuple[str, int]] = {}  # the digest and the ``Entry.step`` of each saved value
@@ -95,10 +99,15 @@ class SavedAttributes:
         return self._history[place][1]
 
     def task_keys(self) -> Collection[str] | None:
-        """Return the attributes to save of a task that has a ``state_dict``, and None for any other task."""
-        if not self.hooks.has_state:
+        """Return the attributes to save of a task that has a ``state_dict``, or None for all of them.
+
+        Call ``TaskHooks.state`` first. Plain values cost nothing, so they are saved even if that has read them.
+        """
+        task = self.ctx.task
+        if not self.hooks.has_state or isinstance(task, nn.Module):
             return None
-        return self.hooks.undeclared(self.hooks.lost_state.changed_by_hook() | self._restored)
+        declared = {name for name in self.hooks.declared if not isinstance(vars(task).get(name), PLAIN)}
+        return (self.hooks.lost_state.changed_by_hook() | self._restored) - declared
 
     def parts(self, common: dict[str, Any]) -> dict[str, Any]:
         """Return the part for this rank's differences, and note in ``common`` which ranks have any.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -17,7 +17,6 @@ from weft.engine.attributes.lost_state import LostStateCheck
 from weft.engine.attributes.state_warnings import overridden_state_warning
 from weft.engine.context import Resume
 from weft.engine.inspection.fingerprints import fingerprint
-from weft.engine.inspection.object_parts import PLAIN
 from weft.engine.inspection.rng_state import optimizer_step_rng
 from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.saved_tensors import place_like
@@ -53,6 +52,7 @@ class TaskHooks:
 
     Attributes:
         has_state: Whether checkpoints hold the task's ``state_dict``.
+        declared: The attributes of the task that its ``state_dict`` read in the latest call of ``state``.
         lost_state: Finds the state that is neither declared nor saved automatically.
         saves_per_worker: Whether ranks other than 0 save task state. Gossip turns it off while peers have joined.
     """
@@ -63,6 +63,7 @@ class TaskHooks:
         self.ctx = ctx
         self.hooks: dict[str, Any] = {name: find_hook(ctx.task, name) for name in ctx.facts.task.hooks}
         self.has_state = "state_dict" in self.hooks
+        self.declared: set[str] = set()
         self.saves_per_worker = self.has_state
         self.lost_state = LostStateCheck(ctx, worker.model)
 
@@ -96,7 +97,9 @@ class TaskHooks:
         """Return this worker's entry for ``TASK_STATE``, without a state that cannot be saved."""
         if not self.has_state:
             return {}
-        state, sharded_like = self.sliced(self.declared_state())
+        with reading(self.ctx.task, list(vars(self.ctx.task))) as self.declared:
+            state = self.declared_state()
+        state, sharded_like = self.sliced(state)
         entry = {"state": state, "sharded_like": sharded_like, "initial": self.ctx.facts.task.initial_state}
         try:
             encode(f"{type(self.ctx.task).__name__}.state_dict()", entry["state"])
@@ -105,16 +108,6 @@ class TaskHooks:
             self.ctx.emit("warning", text=with_page(text, "resume"), once=True)
             return {}
         return entry
-
-    def undeclared(self, names: Collection[str]) -> set[str]:
-        """Return those attributes of the task that its ``state_dict`` does not read, or that cost nothing to save."""
-        task = self.ctx.task
-        objects = [name for name in names if not isinstance(vars(task).get(name), PLAIN)]
-        if not objects:
-            return set(names)
-        with reading(task, objects) as declared:
-            self.declared_state()
-        return set(names) - declared
 
     def parts(self, common: dict[str, Any]) -> dict[str, Any]:
         """Return the part for this rank's state if no lower rank has the same, and note the owners in ``common``.

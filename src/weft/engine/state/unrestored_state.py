@@ -6,7 +6,6 @@ the changes that a checkpoint is known to hold.
 
 from __future__ import annotations
 
-import contextlib
 from collections import Counter
 from collections.abc import Iterable, Mapping
 
@@ -15,7 +14,7 @@ from torch.utils._pytree import tree_leaves
 
 from weft.comm.link import all_gather_object
 from weft.engine.attributes.digests import Digests, enclosing_paths, is_structure, layout_of
-from weft.engine.attributes.first_uses import FirstUses
+from weft.engine.attributes.first_uses import reading
 from weft.engine.attributes.registered_hooks import HOOK_REMEDY, describe_hooks
 from weft.engine.context import Objection
 from weft.engine.model.config_changes import is_config
@@ -102,13 +101,10 @@ def declared_paths(worker: WorkerModel, hooks: TaskHooks, digests: Mapping[str, 
     """
     if not hooks.has_state:
         return set()
-    with contextlib.closing(FirstUses()) as uses:
-        for path in digests:
-            holder, _, name = path.rpartition(".")
-            if holder == "self":
-                uses.watch(worker.ctx.task, name, path)
+    task = worker.ctx.task
+    with reading(task, list(vars(task))) as hooks.declared:
         state = hooks.hooks["state_dict"]()
-        paths = set(uses.take_read())
+    paths = {f"self.{name}" for name in hooks.declared} & digests.keys()
 
     leaves = {str(index): leaf for index, leaf in enumerate(tree_leaves(state))}  # a large container is only sampled
     of_state, of_leaves = (Digests(roots, worker.model, (), ()).by_path for roots in ({"state": state}, leaves))
