@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -20,6 +21,7 @@ from weft.comm.inproc import inproc_endpoints
 from weft.comm.send_buffers import SendBufferPool
 from weft.patterns.parameter_server import shard as shard_module
 from weft.patterns.parameter_server import tensor_layout
+from weft.patterns.parameter_server.optimizer_attributes import OptimizerAttributes
 from weft.patterns.parameter_server.pushed_gradient import PushedGradient
 from weft.patterns.parameter_server.shard import ShardStore, compensate_delay
 from weft.patterns.parameter_server.sharding import Piece
@@ -41,6 +43,8 @@ def held(pattern: ParameterServer, dtype: torch.dtype = torch.float32) -> ShardS
     store.stepped = {n: nn.Parameter(v) for n, v in zip(SIZES, store.values, strict=True)}
     store.tables, store.step_draws = [], False
     store.optimizer = torch.optim.SGD(store.stepped.values(), lr=1.0)
+    store.attributes = OptimizerAttributes(store.optimizer, None, store.stepped, shard="")
+    store.full_model = SimpleNamespace(verifier=None)
     return store
 
 

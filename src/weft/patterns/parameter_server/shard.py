@@ -206,9 +206,8 @@ class ShardStore:
         self._take_pieces(full_model, state)
         shard = repr(self.part) if self.part else ""
         self.attributes = OptimizerAttributes(self.optimizer, self.schedule, self.stepped, shard)
-        self._verifier = full_model.verifier
         if full_model.resume is not None:
-            self.attributes.load(full_model.resume.parts[COMMON_PART].get(ATTRIBUTES) or {}, self._verifier)
+            self.attributes.load(full_model.resume.parts[COMMON_PART].get(ATTRIBUTES) or {}, full_model.verifier)
         self.versions: dict[int, Bytes] = {}  # versions that were read; the newest is ``memory`` itself
         self.ahead: tuple[int, Bytes] | None = None  # the base version and the values predicted from it
         self.set_gradient(layout.memory(), frozenset(), [])
@@ -486,7 +485,7 @@ class ShardStore:
             transfer = Resume(version, world=0, parts={COMMON_PART: state}, meta={})
             replay_schedule(self.full_model.ctx, transfer, self.optimizer, self.schedule)
             self.schedule.load_state_dict(state["schedule"])
-        self.attributes.load(state[ATTRIBUTES], self._verifier)
+        self.attributes.load(state[ATTRIBUTES], self.full_model.verifier)
         load_optimizer_state_by_name(self.optimizer, self.stepped, state["optimizer"])
         self.version = version
         self.versions.clear()
