@@ -239,8 +239,8 @@ def report_difference(ctx: Context, before: Witness, now: Witness, allowance: fl
     verifier.lost(
         Check.WITNESS_LOSS,
         f"{finding}, so the result may differ from an undisturbed run. Rounding does not explain that, so the loss "
-        "may read something that the checkpoint does not hold, such as a global variable, a file or a non-persistent "
-        "buffer. Keep what training changes in a buffer of the model or in the task's state_dict.",
+        "may read something that the checkpoint does not hold, such as a global variable or a file. "
+        "Keep what training changes in an attribute, in a buffer of the model, or in the task's state_dict.",
         is_confirmed=ctx.facts.has_repeatable_loss,
     )
 

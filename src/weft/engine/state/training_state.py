@@ -137,9 +137,13 @@ class TrainingState:
         common = resume.parts[COMMON_PART]
         worker_part = resume.parts.get(part_of(ctx.pattern.recovery.writer_for(ctx.rank)), {})
         optimizer = self.worker.optimizer_state()
-        verify_weights(ctx.verifier, self.model.state_dict(), common["model"], self.model.first_names)
+        self.verify_model(resume)
         verify_optimizer(ctx.verifier, optimizer, worker_part.get("optimizer", common["optimizer"]))
         self.hooks.lost_state.verify(resume)
+
+    def verify_model(self, resume: Resume) -> None:
+        saved = resume.parts[COMMON_PART]["model"]
+        verify_weights(self.worker.ctx.verifier, self.model.state_dict(), saved, self.model.first_names)
 
     def _without_changed_settings(self, saved: Mapping[str, Any], initial: Mapping[str, str]) -> dict[str, Any]:
         """Drop the datasets' state that only the user has changed, and warn if training has changed it too."""

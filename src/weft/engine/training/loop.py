@@ -24,6 +24,7 @@ from weft.engine.step.exchange import Exchange
 from weft.engine.step.memory_meter import MemoryMeter
 from weft.engine.step.traffic_meter import Meter
 from weft.engine.training.replica import Replica
+from weft.errors import LostState
 from weft.machine.out_of_memory import begin_phase, in_phase, is_out_of_memory
 from weft.resilience.checkpoint.writer import SLICES, slices_in
 from weft.utils.start_timeline import mark_start
@@ -38,8 +39,12 @@ def set_up(ctx: Context) -> tuple[Replica, Exchange]:
     stored = resume if resume is not None and resume.is_stored else None  # a running peer's state is not verified
     if stored is not None and computes_witness(replica):
         mark_start("checking witness_loss")
-        if verify_witness(replica, replica.data.feed, stored):
-            replica.training_state.reload(stored)
+        try:
+            if verify_witness(replica, replica.data.feed, stored):
+                replica.training_state.reload(stored)
+        except LostState:
+            replica.training_state.verify_model(stored)  # which may name the cause
+            raise
         mark_start("first step")
 
     # Most exchanges load state of their own into the replica, but some take the momentum out of its optimizer.
