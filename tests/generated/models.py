@@ -1214,7 +1214,7 @@ MODELS = [
         "reads_optimizer", ReadsOptimizer, only={"pattern": ("allreduce", "sharded", "tensor", "mesh")}, never=PIPELINES
     ),
     Model("undeclared_state", UndeclaredState, rejected={"undeclared_state": HOOK_LIMIT}),
-    Model("attributes", WithAttributes, only=ONLY_LOSS),
+    Model("attributes", WithAttributes, only=ONLY_LOSS, flagged={"attributes": r"changes self\.losses"}),
     Model("late_hook", LateHook, fault="hook halve_input|loss of a fixed batch", rejected={"late_hook": HOOK_LIMIT}),
     Model("renewed_hook", RenewedHook, only=ONLY_LOSS),
 ]

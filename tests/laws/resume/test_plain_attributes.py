@@ -254,11 +254,10 @@ def test_warns_about_a_checkpoint_without_attributes(tmp_path: Path, monkeypatch
     monkeypatch.setattr(LostStateCheck, "record", lambda self: [])
     monkeypatch.setattr(SavedAttributes, "state", lambda self: None)
     monkeypatch.setattr(SavedAttributes, "parts", lambda self, common: {})
-    monkeypatch.setattr("weft.runtime.main.library_versions", dict)
     with pytest.raises(WeftError):
         train(tmp_path, Counting(), AllReduce(), save_every=4, faults=[raise_error(rank=0, step=6)])
     monkeypatch.undo()
-    weft.resume(tmp_path, task=Counting())
+    weft.resume(tmp_path, task=Counting(), accept_lost_state=True)
     told = [event.values["text"] for event in read_events(tmp_path / "events.jsonl") if event.kind == "warning"]
     assert [text for text in told if "self.calls" in text and "was reset" in text]
 
@@ -271,3 +270,66 @@ def test_a_running_mean_that_is_not_a_buffer_is_rejected(task: weft.Task, is_tol
             preflight_facts(task, AllReduce())
     else:
         assert not preflight_facts(task, AllReduce()).findings.warnings
+
+
+class LogsTotal(Counting):
+    """Its loss is random, and does not read the total."""
+
+    total = 0.0
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        loss = super().loss(model, batch)
+        self.total += loss.item()
+        return loss
+
+
+def test_a_logged_total_next_to_a_generator_is_not_rejected() -> None:
+    (warning,) = preflight_facts(LogsTotal(), AllReduce()).findings.warnings
+    assert "self.total" in warning
+
+
+class Meter:
+    count = 0
+
+
+class CountsInMeters(Plain):
+    def __init__(self) -> None:
+        self.meters: dict[str, Meter] = defaultdict(Meter)
+
+    def loss(self, model: nn.Module, batch: Any) -> Tensor:
+        self.meters["calls"].count += 1
+        return super().loss(model, batch) / self.meters["calls"].count
+
+
+def test_a_defaultdict_creates_its_objects_again(tmp_path: Path) -> None:
+    whole = train(tmp_path / "whole", CountsInMeters(), AllReduce(), workers=1)
+    faults = [raise_error(rank=0, step=5)]
+    with pytest.raises(WeftError):
+        train(tmp_path / "run", CountsInMeters(), AllReduce(), workers=1, save_every=4, faults=faults)
+    weft.resume(tmp_path / "run", task=CountsInMeters())
+    assert distance(final_parameters(tmp_path / "run"), whole) == 0
+
+
+class AveragesLate(Plain):
+    average: Any = None
+
+    def after_update(self, model: nn.Module) -> None:
+        self.average = self.average or torch.optim.swa_utils.AveragedModel(model)
+        self.average.update_parameters(model)
+
+    def summarise(self, totals: dict[str, Any]) -> dict[str, Any]:
+        return {"averaged": self.average.n_averaged if self.average else 0}
+
+
+class AveragesFromStart(AveragesLate):
+    def model(self) -> nn.Module:
+        model = super().model()
+        self.average = torch.optim.swa_utils.AveragedModel(model)
+        return model
+
+
+def test_an_average_that_training_creates_stops_a_resume_until_the_task_creates_it(tmp_path: Path) -> None:
+    train(tmp_path, AveragesLate(), AllReduce(), steps=4, dtype="float32")
+    with pytest.raises(weft.errors.LostState, match=r"state of self\.average"):
+        weft.resume(tmp_path, task=AveragesLate(), steps=STEPS)
+    assert weft.resume(tmp_path, task=AveragesFromStart(), steps=STEPS).metrics["averaged"] == STEPS

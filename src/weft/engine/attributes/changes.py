@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Mapping
 from enum import Enum
 from typing import Any
@@ -122,7 +123,10 @@ class ChangeCodec:
             if snapshot == before.get(key):
                 continue
             stored_key = self._encode_key(key, path)
-            change = self.encode(parts[key], before.get(key), snapshot, f"{path}.{stored_key[1]}")
+            earlier = before.get(key)
+            if earlier is None and isinstance(value, defaultdict) and type(parts[key]) is value.default_factory:
+                earlier = ValueSnapshot(snapshot.kind, object(), {})  # a resumed run can create it
+            change = self.encode(parts[key], earlier, snapshot, f"{path}.{stored_key[1]}")
             if change is not None:
                 changes.append([stored_key, change])
         removed = [self._encode_key(key, path) for key in before if key not in after]
@@ -153,7 +157,8 @@ class ChangeCodec:
             self.apply_to_child(root, key, change)
 
     def apply_to_child(self, holder: Any, key: Any, change: Any) -> None:
-        before = children_of(holder).get(key)
+        creates = isinstance(holder, defaultdict) and isinstance(holder.default_factory, type)
+        before = holder[key] if creates else children_of(holder).get(key)
         value = self.apply(before, *change)
         if value is not before or value is None:
             set_child(holder, key, value)

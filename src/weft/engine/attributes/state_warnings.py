@@ -15,9 +15,9 @@ OF_PATTERN = ("pattern.", "worker.")  # the prefixes of the paths of a custom pa
 def unsavable_state_warning(names: Sequence[str]) -> str:
     """Return a warning about state that no checkpoint can hold."""
     return (
-        f"Training changes {abbreviate_names(names)}, which cannot be saved in a checkpoint, so a resumed run resets "
-        "it, and stops if that changes the loss. Create it together with the model or optimizer, and give its class "
-        "state_dict() and load_state_dict()."
+        f"Training changes {abbreviate_names(names)}, which a checkpoint cannot restore, so a resumed run resets it, "
+        "or stops if it finds that this matters. Create an object in __init__, model() or optimizer(), or save the "
+        "value in the task's state_dict()."
     )
 
 
@@ -27,6 +27,13 @@ def divided_optimizer_warning(names: Sequence[str]) -> str:
         f"The optimizer keeps tensors in {abbreviate_names(names)}, which a checkpoint cannot divide among several "
         "servers, or among other pipeline stages than those that saved them. A restart or a resume that needs this "
         "stops. Keep them in optimizer.state[parameter]."
+    )
+
+
+def late_object_text(name: str) -> str:
+    return (
+        f"The checkpoint has the state of self.{name}, but the restored task has no such object, so it would start "
+        "again. Create it in model() or optimizer() instead of in after_update. A resume then loads its state."
     )
 
 

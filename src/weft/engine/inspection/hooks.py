@@ -12,8 +12,9 @@ from torch.optim import Optimizer
 
 from weft.internals.integrations import LAZY_HOOKS_MODULE
 
-#: The modules whose hooks distribute or observe a model. They register them again in every process.
-INTERNAL = ("weft.", "torch.distributed.", "torch._", "torch.utils.", "torch.nn.modules.", LAZY_HOOKS_MODULE)
+#: The modules whose hooks distribute or observe a model. They register them again in every process. Those of
+#: ``torch.nn``, such as pruning's, keep their state in buffers.
+INTERNAL = ("weft.", "torch.distributed.", "torch._", "torch.utils.", "torch.nn.", LAZY_HOOKS_MODULE)
 
 Holder = nn.Module | Optimizer | Tensor
 

@@ -134,7 +134,7 @@ class TrialEvaluation:
             with_gradients=any(data.with_gradients for data in sets),
             writes=next((f"{self.request.name}.evaluate writes to parameter {n}" for n in written(params, before)), ""),
             goals=goals_of(task, metrics, self.loaders),
-            changed_attributes=list(dict.fromkeys(f"self.{path[1]}" for path in changed if path[0] == "self")),
+            changed_attributes=list(dict.fromkeys(".".join(path[:2]) for path in changed if path[0] == "self")),
             has_state=bool(changed),
             batches=[data.batch for data in sets],
             warning=self._check_last_step(sets, creates_state) if sets and read_fields(task) else "",

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 from torch.optim.lr_scheduler import LRScheduler
+from torch.utils._pytree import tree_leaves, tree_map_only
 
 from weft.comm.link import all_gather_object
 from weft.config import COMMON_PART
@@ -15,6 +18,7 @@ from weft.engine.attributes.lost_state import why_not_compared
 from weft.engine.attributes.registered_hooks import HOOK_REMEDY, RegisteredHooks, describe_hooks
 from weft.engine.attributes.state_warnings import (
     divided_optimizer_warning,
+    late_object_text,
     overridden_state_warning,
     reset_state_warning,
     unsavable_state_warning,
@@ -36,10 +40,12 @@ from weft.engine.attributes.worker_attributes import (
     unbound,
 )
 from weft.engine.context import Resume
-from weft.engine.inspection.object_parts import PLAIN
+from weft.engine.inspection.fingerprints import local_part
+from weft.engine.inspection.object_parts import PLAIN, has_state_dict
 from weft.engine.model.config_changes import outside_configs
 from weft.engine.state.task_hooks import TaskHooks, state_part
 from weft.engine.step.exchange import WorkerModel
+from weft.resilience.checkpoint.state import encode
 from weft.utils.manual_pages import with_page
 from weft.utils.run_record import OPTION
 from weft.verification import Check
@@ -79,6 +85,7 @@ class SavedAttributes:
         if not self.is_enabled:
             return None
         changes, unsavable = self.tracker.state(self.task_keys())
+        changes["self"] = [*changes.get("self", ()), *self._late_averages()]
         self._warn(unsavable)
         initial = changes.pop(INITIAL, {})
         changes[HOOKS] = self.registered.changes().items()
@@ -88,6 +95,24 @@ class SavedAttributes:
             change, sharded_like = self.hooks.sliced(entry.change, owner=repr(place))
             entries[place] = Entry(entry.key, change, self._step_of(place, change, self.worker.step), sharded_like)
         return attributes_of(entries) | {INITIAL: initial} if entries else {}
+
+    def _late_averages(self) -> Iterator[list[Any]]:
+        """Yield an entry for each copy of the weights that ``after_update`` has created, such as an ``EMAModel``.
+
+        A restore cannot create the object, and stops. It loads this state once the task creates the object earlier.
+        """
+        task = self.ctx.task
+        initial = self.tracker.baseline["self"].parts or {}
+        for name in sorted(self.hooks.lost_state.changed_by_hook() - self.hooks.declared):
+            value = vars(task).get(name)
+            is_late = name not in initial or initial[name].kind is type(None)
+            if is_late and has_state_dict(value):
+                with suppress(Exception):  # the save only warns about a state that it cannot hold
+                    state = value.state_dict()
+                    encode(name, tree_map_only(Tensor, local_part, state))
+                    shapes = Counter(leaf.shape for leaf in tree_leaves(state) if isinstance(leaf, Tensor))
+                    if Counter(p.shape for p in self.worker.params.values()) <= shapes:
+                        yield [name, ["state_dict", state]]
 
     def _step_of(self, place: Place, change: Any, step: int) -> int:
         """Return the ``Entry.step`` of a value, which is ``step`` if the value is new."""
@@ -156,6 +181,11 @@ class SavedAttributes:
             paths = [path for path in overridden if path.removeprefix("self.").partition(".")[0] not in restarted]
             if paths:
                 self.ctx.emit("warning", text=with_page(overridden_state_warning(paths), "resume"), once=True)
+
+        for (root, key), entry in entries.items():
+            is_of_task = root == "self" and key is not None
+            if is_of_task and entry.change[0] == "state_dict" and not has_state_dict(vars(self.ctx.task).get(key)):
+                self.ctx.verifier.lost(Check.RESTORED_ATTRIBUTES, late_object_text(key))
 
         for place, entry in entries.items():
             change = self.hooks.sharded(entry.change, entry.sharded_like)

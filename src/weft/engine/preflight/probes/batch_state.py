@@ -16,7 +16,7 @@ from weft.engine.inspection.object_parts import assign
 from weft.engine.model.precision import full_precision
 from weft.engine.preflight.outcome import PASSED, TOO_FEW_EXAMPLES, Failed, Outcome
 from weft.engine.preflight.trial_batches import LoadBatch, spread_indices
-from weft.engine.side_effects import clone_if_tensor, preserve_attributes
+from weft.engine.side_effects import clone_if_tensor, preserve_attributes, undoing_side_effects
 from weft.task import Task
 from weft.utils.name_lists import abbreviate_names
 
@@ -43,8 +43,8 @@ def probe_batch_state(
         return PASSED
     return Failed(
         f"{type(task).__name__} stores batch statistics in {abbreviate_names(list(paths))}, a plain attribute. Each "
-        "worker computes its own value from its local batches, and no state_dict contains it. Make it a model buffer "
-        "(register_buffer), so that it is synchronized and saved.",
+        "worker computes its own value from its local batches. Unless it is only logged, make it a model buffer "
+        "(register_buffer), so that it is synchronized.",
         is_certain=any(paths.values()),  # otherwise it may only add up a value for a log
     )
 
@@ -61,15 +61,21 @@ def batch_dependent_attributes(
         loss = trial_pass(task, model, batch)
         return [loss.detach(), *(clone_if_tensor(place.value) for place in changed)]
 
+    def undone_loss(values: Sequence[Any]) -> Any:
+        with undoing_side_effects(task, model):
+            return after(first, values)[0]
+
     with preserve_attributes(changed) as initial:
         usual = after(first, initial)
         other = after(second, initial)
         paths = {}
         for k, place in enumerate(changed):
             if isinstance(initial[k], Tensor | float) and not is_near(usual[k + 1], other[k + 1]):
-                moved = after(first, [*initial[:k], initial[k] + 1, *initial[k + 1 :]])
-                if not all(map(is_near, usual, moved)):
-                    paths[place.path] = not is_near(usual[0], moved[0])
+                values = [*initial[:k], initial[k] + 1, *initial[k + 1 :]]
+                if not all(map(is_near, usual, after(first, values))):
+                    # The loss may also differ because it draws from its own generator.
+                    loss, again, moved = map(undone_loss, (initial, initial, values))
+                    paths[place.path] = is_near(loss, again) and not is_near(loss, moved)
         return paths
 
 

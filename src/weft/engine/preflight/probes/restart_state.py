@@ -105,7 +105,7 @@ class RestartProbe:
 
         live = loss_with([])
         is_confirmed = differs(loss_with(changed), live) and loss_with([]) == live
-        return [str(node.keys[-1]) for node in changed] if is_confirmed else []
+        return sorted({str(node.keys[-1]) for node in changed}) if is_confirmed else []
 
     def is_loss_stateful(self, batch: Any) -> bool:
         """Return True if a call of the loss changes the result of the next one, as a counter for a warmup does."""
