@@ -88,7 +88,8 @@ def with_optimizer(kind, trainer):
 @pytest.mark.parametrize("kind", [Counting, Quantized])
 def test_optimizer_state_is_restored_as_it_is(tmp_path, kind):
     script = partial(train_own_model, partial(with_optimizer, kind))
-    differing, warnings = compare_with_twin(tmp_path, script, [7], save_every=5)
+    # The kill may come after half as many steps, because torch can call its hooks in super().step() too.
+    differing, warnings = compare_with_twin(tmp_path, script, [7], save_every=2)
     assert (differing, warnings) == ([], [])
     assert "restored_optimizer" in verified_in(tmp_path)["checked"]
 
