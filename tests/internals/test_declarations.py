@@ -141,6 +141,7 @@ def test_the_scan_finds_private_names(source, expected):
 
 
 @pytest.mark.usefixtures("small_heap")
+@pytest.mark.smoke
 def test_every_private_name_is_declared():
     paths = [path for path in SOURCE.rglob("*.py") if path.parent.name != "internals"]
     sources = {str(path.relative_to(SOURCE)): path.read_text() for path in paths}
