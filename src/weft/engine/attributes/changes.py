@@ -103,7 +103,7 @@ class ChangeCodec:
     def _encode_object(self, value: Any, was: ValueSnapshot | None, now: ValueSnapshot, path: str) -> list[Any]:
         """Encode the change of a generator, a container, or another object that has parts."""
         # A resumed run can rebuild a container, but any other object must exist after construction.
-        before = {}
+        before: dict[Any, ValueSnapshot] = {}
         if was is not None and was.kind == now.kind:
             if not isinstance(value, set | frozenset):
                 before = was.parts or {}
@@ -124,7 +124,7 @@ class ChangeCodec:
                 continue
             stored_key = self._encode_key(key, path)
             earlier = before.get(key)
-            if earlier is None and isinstance(value, defaultdict) and type(parts[key]) is value.default_factory:
+            if earlier is None and type(parts[key]) is _default_class(value):
                 earlier = ValueSnapshot(snapshot.kind, object(), {})  # a resumed run can create it
             change = self.encode(parts[key], earlier, snapshot, f"{path}.{stored_key[1]}")
             if change is not None:
@@ -157,8 +157,7 @@ class ChangeCodec:
             self.apply_to_child(root, key, change)
 
     def apply_to_child(self, holder: Any, key: Any, change: Any) -> None:
-        creates = isinstance(holder, defaultdict) and isinstance(holder.default_factory, type)
-        before = holder[key] if creates else children_of(holder).get(key)
+        before = holder[key] if _default_class(holder) else children_of(holder).get(key)
         value = self.apply(before, *change)
         if value is not before or value is None:
             set_child(holder, key, value)
@@ -214,6 +213,12 @@ class ChangeCodec:
             return frozenset(items.values())
         refill(value, items.values())
         return value
+
+
+def _default_class(container: Any) -> type | None:
+    """Return the class whose instances a ``defaultdict`` creates, or None for any other container."""
+    factory: Any = container.default_factory if isinstance(container, defaultdict) else None
+    return factory if isinstance(factory, type) else None
 
 
 def _has_numeric_state(snapshot: ValueSnapshot) -> bool:

@@ -104,7 +104,7 @@ class SavedAttributes:
         task = self.ctx.task
         initial = self.tracker.baseline["self"].parts or {}
         for name in sorted(self.hooks.lost_state.changed_by_hook() - self.hooks.declared):
-            value = vars(task).get(name)
+            value: Any = vars(task).get(name)
             is_late = name not in initial or initial[name].kind is type(None)
             if is_late and has_state_dict(value):
                 with suppress(Exception):  # the save only warns about a state that it cannot hold
