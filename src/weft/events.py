@@ -198,6 +198,12 @@ class TotalsPayload(TypedDict):
     logged: NotRequired[dict[str, Any]]  # the ``LoggedLosses`` that follow the latest checkpoint
 
 
+class OtherLossesPayload(TypedDict):
+    """The leader's repeated steps differ from the logged ones. The launcher judges this, and does not store it."""
+
+    losses: list[Any]  # (step, loss) pairs
+
+
 class LostStatePayload(TypedDict):
     """The run has stopped, because repeated steps had other losses. A resume compares them again."""
 
