@@ -15,7 +15,7 @@ EQUAL = 1e-9  # after a larger difference, training may amplify rounding errors
 
 
 class RepeatedLosses:
-    """Ends the attempt soon after a loss differs by more than rounding. The launcher's ``Replays`` judges that."""
+    """A check that ends the attempt if a repeated loss differs. The launcher's ``Replays`` confirms the difference."""
 
     def __init__(self, repeats: RepeatedSteps | None, reporter: Reporter) -> None:
         self.repeats = repeats

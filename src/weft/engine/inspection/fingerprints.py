@@ -95,7 +95,7 @@ def pickled_parts(value: Any) -> Any:
 
 def local_part(tensor: Any) -> Any:
     """Return this rank's shard of a DTensor, whose module is slow to import, or any other tensor as it is."""
-    return tensor.to_local() if hasattr(tensor, "placements") else tensor
+    return tensor.detach().to_local() if hasattr(tensor, "placements") else tensor
 
 
 def is_freed(tensor: Tensor) -> bool:

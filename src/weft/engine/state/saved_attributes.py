@@ -52,11 +52,11 @@ from weft.verification import Check
 
 
 class SavedAttributes:
-    """Create it before a checkpoint is loaded.
+    """The checkpoint entries for one worker's attributes and hooks. Create it before a checkpoint is loaded.
 
     Attributes:
         is_enabled: False if the attributes could hold private data.
-        saves_per_worker: Whether other ranks than 0 save theirs. Gossip turns it off while peers have joined.
+        saves_per_worker: Whether each rank saves its own attributes. Gossip turns it off while peers have joined.
     """
 
     def __init__(self, worker: WorkerModel, hooks: TaskHooks, schedule: LRScheduler | None) -> None:

@@ -19,7 +19,7 @@ from weft.verification import Check, Verifier
 
 
 class OptimizerAttributes:
-    """Create it before the optimizer's first step.
+    """A tracker of the attributes of a server's optimizer. Create it before the first step.
 
     Args:
         params: The optimizer's parameters by name.

@@ -15,7 +15,7 @@ from torch.utils._pytree import KeyPath, tree_leaves_with_path, tree_map_only, t
 from weft.engine.attributes.changes import ChangeCodec
 from weft.engine.attributes.extra_state import load_extra_state, with_extra_state
 from weft.engine.attributes.snapshots import ValueSnapshot, take_snapshots
-from weft.engine.inspection.fingerprints import fingerprint, is_freed
+from weft.engine.inspection.fingerprints import fingerprint, is_freed, local_part
 from weft.engine.inspection.object_parts import CONTAINERS, children_of, has_state_dict, refill
 from weft.engine.inspection.rng_state import generator_state, set_generator_state
 from weft.engine.model.saved_tensors import place_like
@@ -28,10 +28,6 @@ from weft.scripts.script_model import parameters_of
 
 def is_sharded(value: Any) -> bool:
     return isinstance(value, Tensor) and hasattr(value, "placements")
-
-
-def local_part(tensor: Any) -> Tensor:
-    return tensor.detach().to_local() if is_sharded(tensor) else tensor  # type: ignore[no-any-return]
 
 
 def address_of(tensor: Tensor) -> int:

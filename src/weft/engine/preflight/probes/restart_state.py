@@ -32,7 +32,7 @@ class RestartFindings(NamedTuple):
 
 
 class RestartProbe:
-    """Create it before the trial step, and call ``finish`` after the trial of ``after_update``."""
+    """A probe for state that a restart loses. Create it before the trial step, and call ``finish`` afterward."""
 
     def __init__(self, task: Task, model: nn.Module, optimizer: Optimizer, hooks: list[str]) -> None:
         self.task = task
