@@ -7,7 +7,6 @@ import time
 import numpy as np
 import pytest
 import torch
-import transformers
 from tests.support.patterns.restores import JOB, LAYOUTS, Plain, warnings_of, weights_of
 from tests.support.tiers import allow_warnings
 
@@ -177,6 +176,8 @@ class RegistersInEvaluation(Plain):
 
 class ReadsHiddenStatesOnce(Plain):
     def model(self):
+        import transformers
+
         sizes = {"hidden_size": 8, "intermediate_size": 8, "num_hidden_layers": 1, "num_attention_heads": 1}
         return transformers.BertModel(transformers.BertConfig(vocab_size=8, **sizes), add_pooling_layer=False)
 
