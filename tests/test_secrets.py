@@ -12,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
+from dataclasses import dataclass
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -185,6 +186,33 @@ def test_a_database_gets_no_secret_and_its_study_continues(tmp_path: Path) -> No
     assert "-t hf_token=VALUE" in command(*study, "--trials", 3, status=2)
     command(*study, "--trials", 3, "-t", f"hf_token={TOKEN}")
     assert len(list(Path("trials").glob("trial-*/result.json"))) == 3
+    assert holders(".") == PRIVATE
+
+
+@dataclass(frozen=True)
+class Uploading(weft.CustomPattern):
+    api_token: str = ""
+    every: int = 1
+
+    def before_optimizer_step(self, worker: Any) -> None:
+        assert self.api_token == TOKEN
+        worker.all_reduce([p.grad.div_(2) for p in worker.params.values()])
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("is_instance", [False, True])
+def test_a_comparison_keeps_the_secrets_of_its_task_and_its_entries_private(is_instance: bool) -> None:
+    if is_instance:
+        job = {"steps": 2, "rounds": 1, "checks": False, "baseline": False, "run_dir": "compared"}
+        found = weft.compare(TASK[0], [Uploading(TOKEN, every=2)], task_options={"hf_token": TOKEN}, **job)
+        assert TOKEN not in f"{found} {found.as_json()}"
+    else:
+        entry = f"{target(Uploading)}:api_token={TOKEN}:every=2"
+        job = ["--steps", 2, "--rounds", 1, "--no-checks", "--no-baseline", "--run-dir", "compared"]
+        command("compare", *TASK, "--patterns", entry, *job)
+    (row,) = json.loads(Path("compared/comparison.json").read_text())["rows"]
+    assert row["entry"].endswith(":api_token=***:every=2")
+    assert len(row["trials"]) == 1
     assert holders(".") == PRIVATE
 
 

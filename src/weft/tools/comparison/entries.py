@@ -17,6 +17,7 @@ from weft.patterns.user_patterns import forget_edited_files
 from weft.settings.options import parse_assignments
 from weft.tools.protection import strongest_protection
 from weft.user_code.pinned_sources import read_pattern_sources
+from weft.utils.redaction import without_secrets
 from weft.utils.run_record import hash_sources
 from weft.utils.shell_commands import assignments
 
@@ -29,8 +30,8 @@ MIN_MESH_WORKERS = 4  # workers
 class Entry(NamedTuple):
     """One item of `--patterns`: a pattern and its options.
 
-    ``text`` is the item as the user wrote it, and labels its row in the results. ``refusal`` explains why the entry
-    cannot run, and is empty otherwise.
+    ``text`` is the item as the user wrote it but without its secrets, and labels its row in the results. ``refusal``
+    explains why the entry cannot run, and is empty otherwise.
     """
 
     text: str
@@ -68,11 +69,15 @@ def parse_entries(patterns: str | Pattern | Sequence[str | Pattern], workers: in
             "--patterns cannot combine 'all' with other built-in patterns. Use 'all' alone, or list the patterns."
         )
     for k, entry in enumerate(entries):
-        if any((entry.pattern, entry.options) == (before.pattern, before.options) for before in entries[:k]):
+        if any(_is_repeated(entry, before) for before in entries[:k]):
             raise ConfigError(f"--patterns lists {entry.text!r} twice. Remove one, or give them different options.")
     needed = protection_of(*entries)
     why = f"it lacks the option {needed}, which another entry asks for. Set it too, or compare this entry separately"
     return [entry if protection_of(entry) == needed else entry._replace(refusal=why) for entry in entries]
+
+
+def _is_repeated(entry: Entry, before: Entry) -> bool:
+    return entry.text == before.text or (entry.pattern, entry.options) == (before.pattern, before.options)
 
 
 def protection_of(*entries: Entry) -> str:
@@ -100,10 +105,16 @@ def parse_entry(text: str) -> Entry:
                 f"--patterns: {part!r} in {text!r} is not an option. Write {name}:KEY=VALUE. "
                 f"Run `weft patterns {name}` to list the options."
             )
+    text = ":".join([name, *map(_without_secret, options)])
     given = parse_assignments(options, "pattern")
     if name != registry.AUTO:
         name, given = name_pattern(name, given)  # raises for unknown patterns and options
     return Entry(text, name, given)
+
+
+def _without_secret(option: str) -> str:
+    name, _, value = option.partition("=")
+    return f"{name}={without_secrets({name: value})[name]}"
 
 
 def entry_of_instance(pattern: Pattern) -> Entry:
@@ -111,7 +122,7 @@ def entry_of_instance(pattern: Pattern) -> Entry:
     name, options = name_pattern(pattern, {})
     changed = changed_options(registry.build(name, options))
     shown = name.removeprefix(f"{os.getcwd()}/")
-    return Entry(":".join([shown, *assignments(changed)]), name, changed)
+    return Entry(":".join([shown, *assignments(without_secrets(changed))]), name, changed)
 
 
 def folder_name(entry: Entry) -> str:

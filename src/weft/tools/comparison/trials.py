@@ -38,6 +38,7 @@ from weft.tools.comparison.labels import make_labels, worker_noun
 from weft.tools.comparison.results import Comparison, Prediction, Row, device_warnings
 from weft.tools.comparison.time_limit import is_far_behind
 from weft.tools.comparison.tracking import log_run
+from weft.utils.redaction import without_secrets
 
 MAX_AUTO_ROUNDS = 3
 ROUNDS_S = 60.0  # by default, rounds are added while the total time stays within ``ROUNDS_S``
@@ -309,7 +310,7 @@ class Trials(ABC):
         return Row(
             entry=entry.text,
             pattern=entry.pattern,
-            options=entry.options,
+            options=without_secrets(entry.options),
             if_one_dies=self.fate(entry),
             trials=self.trials[entry.text],
             failure=self.failures.get(entry.text, ""),
