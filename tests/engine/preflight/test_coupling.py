@@ -1,5 +1,6 @@
 """No automatic choice divides the batch of a loss that couples examples, and the error names the right options."""
 
+import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -104,3 +105,15 @@ def test_balancing_keeps_the_local_batches_equal(tmp_path, monkeypatch):
     with pytest.warns(UserWarning, match="--balance auto keeps the local batches equal"):
         weft.run(Contrastive(), run_dir=tmp_path / "auto", balance="auto", **settings)
     torch.testing.assert_close(final_parameters(tmp_path / "auto"), final_parameters(tmp_path / "even"))
+
+
+class FlipsCoin(Separable):
+    """Its generator exists only within a call, so nothing but a repetition shows that the loss is random."""
+
+    def loss(self, model, batch):
+        return super().loss(model, batch) + (np.random.default_rng().random() < 0.5)
+
+
+@pytest.mark.full
+def test_an_unseeded_coin_flip_is_no_coupling():
+    assert [finding_about(FlipsCoin()) for _ in range(40)] == [""] * 40

@@ -250,9 +250,15 @@ class DivisionCheck:
         of_gradient = self._judge_gradient(division, found)
         is_in_routers = isinstance(of_gradient, Failed) and of_gradient.cause is Cause.ROUTERS
         outcome = of_gradient if is_in_routers else worst_outcome([self._judge_loss(division, found), of_gradient])
-        if trial.declares_comparison and shows_comparison(outcome):
+        if not shows_comparison(outcome):
+            return outcome
+        if trial.declares_comparison:
             return causes.behind_comparison(passes, division, found) or outcome
-        return outcome
+
+        # No pass reveals a generator that the loss creates itself, and its coin flip can repeat once by chance.
+        passes.upcasts = False
+        is_chance = not is_near(found, ROUNDING) and self._varies(division, found, REPEATS)
+        return RANDOM_LOSS if is_chance else outcome
 
     def _judge_undefined(self, division: Division, found: Comparison) -> Outcome:
         """Judge a loss that is not finite, like the variance of one example or the mean of an empty selection."""
@@ -265,7 +271,10 @@ class DivisionCheck:
 
     def _is_random(self, division: Division, found: Comparison) -> bool:
         may_vary = self.passes.sampling or self.trial.loading.is_batch_random
-        errors = (self.passes.compare(division).error for _ in range(REPEATS if may_vary else 1))
+        return self._varies(division, found, REPEATS if may_vary else 1)
+
+    def _varies(self, division: Division, found: Comparison, repeats: int) -> bool:
+        errors = (self.passes.compare(division).error for _ in range(repeats))
         return any(not abs(error - found.error) <= ROUNDING * found.scale for error in errors)
 
     def _judge_noise(self, division: Division) -> Outcome:
