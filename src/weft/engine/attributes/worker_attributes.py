@@ -8,8 +8,10 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.utils._pytree import tree_leaves
 
+from weft.engine.attributes.state_warnings import divided_optimizer_warning
 from weft.engine.inspection.fingerprints import fingerprint
 from weft.resilience.checkpoint import Slice, StoredTensor
+from weft.verification import Check, Verifier
 
 #: The key of rank 0's attributes in the common part, and of another rank's differences in its own part.
 ATTRIBUTES = "attributes"
@@ -71,9 +73,12 @@ def bound(attributes: Attributes, holder: str, optimizers: Collection[str]) -> d
 
 
 def unbound(
-    saved: Attributes, holder: str, optimizers: Collection[str]
+    saved: Attributes, holder: str, optimizers: Collection[str], verifier: Verifier
 ) -> tuple[dict[Place, Entry], dict[Place, Entry]]:
-    """Return the saved entries that ``holder`` can load, and those that only another part of the model has."""
+    """Return the saved entries that ``holder`` can load, and those that only another part of the model has.
+
+    An optimizer's tensors among the latter are lost, which is reported to ``verifier``.
+    """
     own = {}
     foreign = {}
     for (name, key), entry in entries_of(saved).items():
@@ -82,7 +87,10 @@ def unbound(
             own[root, key] = entry
         else:
             foreign[root, key] = entry
-    return own, {place: entry for place, entry in foreign.items() if place not in own}
+    foreign = {place: entry for place, entry in foreign.items() if place not in own}
+    if names := [f"{root}.{key}" for root, key in foreign if root in optimizers]:
+        verifier.lost(Check.RESTORED_OPTIMIZER, divided_optimizer_warning(names))
+    return own, foreign
 
 
 def digest_of(change: Any) -> str:

@@ -17,7 +17,6 @@ from weft.engine.attributes.attribute_state import AttributeState
 from weft.engine.attributes.lost_state import why_not_compared
 from weft.engine.attributes.registered_hooks import HOOK_REMEDY, RegisteredHooks, describe_hooks
 from weft.engine.attributes.state_warnings import (
-    divided_optimizer_warning,
     late_object_text,
     overridden_state_warning,
     reset_state_warning,
@@ -163,29 +162,9 @@ class SavedAttributes:
         """Load the attributes that ``load_checkpoint`` has selected for this worker."""
         saved = resume.parts[COMMON_PART].get(ATTRIBUTES)
         self._was_reset = saved is None and bool(why_not_compared(resume))
-        entries, foreign = unbound(saved or {}, self._stage, self.tracker.optimizer_roots)
-        if names := [f"{root}.{key}" for root, key in foreign if root in self.tracker.optimizer_roots]:
-            self.ctx.verifier.lost(Check.RESTORED_OPTIMIZER, divided_optimizer_warning(names))
-
-        # Unless the pipeline is the same, this worker may have taken over the hooks of other stages.
-        if (resume.meta.get("pattern"), resume.world) != (self.ctx.config.pattern, self.ctx.world):
-            entries |= {place: entry for place, entry in foreign.items() if place[0] == HOOKS}
-            self._may_have_moved_hooks = bool(self._stage)
-
-        # An option that training modifies starts again if the user has changed it.
-        restarted = {name.removeprefix(OPTION) for name in resume.changed if name.startswith(OPTION)}
-        for name in restarted:
-            entries.pop(("self", name), None)
-        if resume.is_task_changed:
-            overridden = self.tracker.overridden(saved or {})
-            paths = [path for path in overridden if path.removeprefix("self.").partition(".")[0] not in restarted]
-            if paths:
-                self.ctx.emit("warning", text=with_page(overridden_state_warning(paths), "resume"), once=True)
-
-        for (root, key), entry in entries.items():
-            is_of_task = root == "self" and key is not None
-            if is_of_task and entry.change[0] == "state_dict" and not has_state_dict(vars(self.ctx.task).get(key)):
-                self.ctx.verifier.lost(Check.RESTORED_ATTRIBUTES, late_object_text(key))
+        entries = self._own_entries(saved or {}, resume)
+        self._apply_task_changes(entries, saved or {}, resume)
+        self._report_late_objects(entries)
 
         for place, entry in entries.items():
             change = self.hooks.sharded(entry.change, entry.sharded_like)
@@ -197,6 +176,33 @@ class SavedAttributes:
         with self.hooks.accessing_model():
             self.tracker.load(changes)
         self._restored = {key for root, key in entries if root == "self"}
+
+    def _own_entries(self, saved: Attributes, resume: Resume) -> dict[Place, Entry]:
+        entries, foreign = unbound(saved, self._stage, self.tracker.optimizer_roots, self.ctx.verifier)
+
+        # Unless the pipeline is the same, this worker may have taken over the hooks of other stages.
+        if (resume.meta.get("pattern"), resume.world) != (self.ctx.config.pattern, self.ctx.world):
+            entries |= {place: entry for place, entry in foreign.items() if place[0] == HOOKS}
+            self._may_have_moved_hooks = bool(self._stage)
+        return entries
+
+    def _apply_task_changes(self, entries: dict[Place, Entry], saved: Attributes, resume: Resume) -> None:
+        """Drop the entries of options that the user has changed, and warn of other new values that they replace."""
+        restarted = {name.removeprefix(OPTION) for name in resume.changed if name.startswith(OPTION)}
+        for name in restarted:
+            entries.pop(("self", name), None)
+        if resume.is_task_changed:
+            overridden = self.tracker.overridden(saved)
+            paths = [path for path in overridden if path.removeprefix("self.").partition(".")[0] not in restarted]
+            if paths:
+                self.ctx.emit("warning", text=with_page(overridden_state_warning(paths), "resume"), once=True)
+
+    def _report_late_objects(self, entries: dict[Place, Entry]) -> None:
+        """Report the saved objects of the task that do not exist yet, so that their state cannot be loaded."""
+        for (root, key), entry in entries.items():
+            is_of_task = root == "self" and key is not None
+            if is_of_task and entry.change[0] == "state_dict" and not has_state_dict(vars(self.ctx.task).get(key)):
+                self.ctx.verifier.lost(Check.RESTORED_ATTRIBUTES, late_object_text(key))
 
     def verify_hooks(self) -> None:
         """Check that the code has registered the saved run's hooks again. Call this after each whole step."""

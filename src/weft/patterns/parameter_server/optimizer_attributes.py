@@ -10,12 +10,11 @@ from torch import nn
 from torch.optim import Optimizer
 
 from weft.engine.attributes.attribute_state import AttributeState
-from weft.engine.attributes.state_warnings import divided_optimizer_warning
 from weft.engine.attributes.worker_attributes import INITIAL, Attributes, attributes_of, bound, changes_in, unbound
 from weft.engine.optimizers.epoch_schedule import scheduler_of
 from weft.resilience.checkpoint import materialize
 from weft.task import Task
-from weft.verification import Check, Verifier
+from weft.verification import Verifier
 
 
 class OptimizerAttributes:
@@ -38,8 +37,6 @@ class OptimizerAttributes:
         return attributes_of(bound(changes, self.shard, self.tracker.optimizer_roots))
 
     def load(self, saved: Attributes, verifier: Verifier) -> None:
-        own, foreign = unbound(saved, self.shard, self.tracker.optimizer_roots)
-        if names := [f"{root}.{key}" for root, key in foreign if root in self.tracker.optimizer_roots]:
-            verifier.lost(Check.RESTORED_OPTIMIZER, divided_optimizer_warning(names))
+        own, _ = unbound(saved, self.shard, self.tracker.optimizer_roots, verifier)
         roots = self.tracker.roots.keys() - {"self", "model"}  # the workers restore those
         self.tracker.load(materialize({root: each for root, each in changes_in(own).items() if root in roots}))
