@@ -50,8 +50,8 @@ def test_a_mesh_connects_with_a_constant_number_of_calls_per_process(session, wo
     with ThreadPoolExecutor(world) as pool:
         list(pool.map(lambda endpoint: endpoint.close(), endpoints))
     assert peers == [world - 1] * world
-    assert len(calls) <= 4 * (world + 1)
-    assert sum(calls) == 2 * world
+    assert len(calls) <= 6 * (world + 1)
+    assert sum(calls) == 3 * world  # each address once, and for each process their list and the token
 
 
 @pytest.mark.parametrize(("present", "late"), [(0, 3), (2, 3), (2, 0)])

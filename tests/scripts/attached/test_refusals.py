@@ -170,8 +170,8 @@ def test_prepare_rejects_invalid_arguments(tmp_path: Path) -> None:
 def test_an_earlier_run_is_not_written_over(tmp_path: Path) -> None:
     start(tmp_path, end="run.save()")
     before = {path: path.read_bytes() for path in (tmp_path / "run").rglob("*.*")}
-    scheduler = "scheduler = torch.optim.lr_scheduler.StepLR(optimizer, 1); run.load()"
-    for lines, said in (({}, r"Call run.load\(\) before"), ({"after": scheduler}, "the script has .*StepLR")):
+    loader = "other = run.prepare(torch.utils.data.DataLoader(range(8), batch_size=4)); run.load()"
+    for lines, said in (({}, r"Call run.load\(\) before"), ({"after": loader}, "1 loader, but the script has 2")):
         with pytest.raises(WeftError, match=said):
             start(tmp_path, "localsgd", end="run.save()", **lines)
     (tmp_path / "run" / "finished-steps.json").unlink(missing_ok=True)  # it only protects the earlier model

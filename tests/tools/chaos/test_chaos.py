@@ -149,10 +149,19 @@ def test_the_command_reports_each_fault(tmp_path):
 @pytest.mark.multiprocess
 @pytest.mark.parametrize("task", [pytest.param("HiddenState", marks=pytest.mark.ci), "CrashesAfterFault"])
 def test_a_task_that_cannot_recover_fails(task, tmp_path):
-    options = [] if task == "HiddenState" else ["-t", f"events={tmp_path}/disturbed/events.jsonl"]
+    events = ["-t", f"events={tmp_path}/disturbed/events.jsonl"]
+    options, cause = ([], "--accept-lost-state") if task == "HiddenState" else (events, "stale")
     status, result, _ = chaos_command(task, tmp_path, "--steps=40", "--count=2", "--save-every=2", *options)
     assert (status, result["passed"]) == (3, False)
-    assert "stale" in result["failure"] if options else result["difference"] > 0
+    assert cause in result["failure"]
+
+
+@pytest.mark.multiprocess
+def test_accepted_lost_state_shows_as_a_difference(tmp_path):
+    options = ["--steps=40", "--count=2", "--save-every=2", "--accept-lost-state"]
+    status, result, _ = chaos_command("HiddenState", tmp_path, *options)
+    assert (status, result["passed"]) == (3, False)
+    assert result["difference"] > 0
 
 
 @pytest.mark.multiprocess
