@@ -94,13 +94,14 @@ class LogsInHook(Plain):
 @pytest.mark.parametrize(("pattern", "workers"), [pytest.param(*each.values, id=each.id) for each in LAYOUTS])
 def test_every_pattern_notices_a_lost_hook(pattern, workers, tmp_path):
     unit = "epochs" if pattern.name == "federated" else "steps"
-    job = JOB | {"workers": workers, unit: 12, "save_every": 4, "faults": [raise_error(rank=0, step=6)]}
+    job = JOB | {"workers": workers, unit: 400, "save_every": 4, "faults": [raise_error(rank=0, step=6)]}
     with weft.warm():
         with pytest.raises(MemberFailed):
             weft.run(LogsInHook(), pattern, run_dir=tmp_path, **job)
+        before = saved_steps(tmp_path)  # under ps, the other worker trains on until the failure is reported
         with pytest.raises(LostState, match="hook <lambda> on model.5"):
             weft.resume(tmp_path, task=LogsInHook())
-    assert saved_steps(tmp_path) == [4]
+    assert saved_steps(tmp_path) == before
 
 
 @allow_warnings("the hook <lambda> on model.0.weight")
