@@ -77,7 +77,7 @@ def unbound(
 ) -> tuple[dict[Place, Entry], dict[Place, Entry]]:
     """Return the saved entries that ``holder`` can load, and those that only another part of the model has.
 
-    An optimizer's tensors among the latter are lost, which is reported to ``verifier``.
+    If the latter include tensors of an optimizer, this function reports them to ``verifier`` as lost.
     """
     own = {}
     foreign = {}

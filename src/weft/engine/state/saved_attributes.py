@@ -187,7 +187,7 @@ class SavedAttributes:
         return entries
 
     def _apply_task_changes(self, entries: dict[Place, Entry], saved: Attributes, resume: Resume) -> None:
-        """Drop the entries of options that the user has changed, and warn of other new values that they replace."""
+        """Drop the entries of changed options, and warn if a saved value overrides an edited initial value."""
         restarted = {name.removeprefix(OPTION) for name in resume.changed if name.startswith(OPTION)}
         for name in restarted:
             entries.pop(("self", name), None)

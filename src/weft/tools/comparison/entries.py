@@ -118,7 +118,7 @@ def _without_secret(option: str) -> str:
 
 
 def entry_of_instance(pattern: Pattern) -> Entry:
-    """Return the entry whose text gives the same pattern on the command line."""
+    """Return the entry whose text gives the same pattern on the command line, except for its secrets."""
     name, options = name_pattern(pattern, {})
     changed = changed_options(registry.build(name, options))
     shown = name.removeprefix(f"{os.getcwd()}/")

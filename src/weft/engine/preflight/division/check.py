@@ -255,7 +255,7 @@ class DivisionCheck:
         if trial.declares_comparison:
             return causes.behind_comparison(passes, division, found) or outcome
 
-        # No pass reveals a generator that the loss creates itself, and its coin flip can repeat once by chance.
+        # The passes cannot detect a generator that the loss creates itself, and one rerun may match by chance.
         passes.upcasts = False
         is_chance = not is_near(found, ROUNDING) and self._varies(division, found, REPEATS)
         return RANDOM_LOSS if is_chance else outcome
