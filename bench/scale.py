@@ -71,10 +71,11 @@ def launcher_main(per_agent: int) -> None:
 
 def preflight(ranks: int) -> dict[str, Any]:
     from weft.job.spec import Job
-    from weft.runtime.main import inspect_task
+    from weft.runtime.main import inspect_task, task_of
 
     config = make_config(TASK, "sharded", "local", NARROW, {}, ranks, ranks, steps=1, device="cpu", partition="shuffle")
-    return msgspec.to_builtins(inspect_task(Job(config=config, run_dir="", per_host=PER_HOST))[1])
+    job = Job(config=config, run_dir="", per_host=PER_HOST)
+    return msgspec.to_builtins(inspect_task(job, task_of(config), config, on_built=lambda cost: None)[1])
 
 
 class Scenario:

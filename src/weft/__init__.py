@@ -56,6 +56,7 @@ if TYPE_CHECKING:
     from weft.tools.chaos.api import chaos as chaos
     from weft.tools.comparison.api import compare as compare
     from weft.tools.tuning.api import tune as tune
+    from weft.trainer.task import TrainerTask as TrainerTask
 
 
 # Public names are imported lazily, so that `import weft` and `weft --help` are fast and do not import torch.
@@ -91,6 +92,7 @@ _HOMES = {
     "TaskError": "weft.errors",
     "Tensor": "weft.patterns.model_parallel.pattern",
     "Torchrun": "weft.clusters.torchrun",
+    "TrainerTask": "weft.trainer.task",
     "WeftError": "weft.errors",
     "Worker": "weft.patterns.custom.worker",
     "attach": "weft.scripts.api",

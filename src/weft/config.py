@@ -126,6 +126,18 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
         return epochs
 
 
+class TaskSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What the arguments of a ``TrainerTask`` asked for when the run started."""
+
+    chosen: list[str] = []  # the settings whose values come from them
+    step_options: dict[str, Any] = {}  # for any pattern that has these options, unless the user sets them
+    micro_batch: int = 0  # the most examples in a forward pass
+    folder: str = ""  # holds the run folder, in place of runs/
+    run_name: str = ""  # for trackers
+    ends_with_best: bool = False  # the best checkpoint is the run's result
+
+
+KEEP_ALL = 1_000_000  # as a value of ``Config.keep``
 TASK_SAMPLER = "train_sampler"  # the "partition" in the saved position of such a sampler
 MARKED = "weft/marked"  # the key of a stream's saved state and its mark
 #: A core needs several milliseconds to train on this many bytes of parameters and activations, while a micro-batch or a
@@ -200,6 +212,10 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     defaulted: list[str] = []  # the settings that have a value here although the user has not set them
     fitted: list[str] = []  # those that Weft has changed to fit the run in memory
 
+    # See job/task_defaults.py.
+    unset: list[str] = []  # the settings that the task may still choose, besides the batch and the length
+    task_settings: TaskSettings | None = None
+
     # The order in which the gradients become ready, as ranges of parameter indices, such as "9-2 0 1". It is None until
     # a preflight of ``allreduce`` has recorded it.
     gradient_order: str | None = None
@@ -236,6 +252,13 @@ class Config(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     @property
     def is_balanced_by_weft(self) -> bool:
         return self.balance == "auto" and "balance" in self.defaulted
+
+    def is_from_task(self, setting: str) -> bool:
+        return self.task_settings is not None and setting in self.task_settings.chosen
+
+    @property
+    def ends_with_best(self) -> bool:
+        return self.task_settings is not None and self.task_settings.ends_with_best and bool(self.keep_best)
 
     @property
     def pipeline_choice(self) -> PipelineChoice | None:
@@ -301,6 +324,8 @@ _NOT_SETTINGS = {
     "grain_bytes",
     "defaulted",
     "fitted",
+    "unset",
+    "task_settings",
     "format",
     "gradient_order",
     "fixes_validation_batches",

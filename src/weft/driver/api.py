@@ -57,7 +57,7 @@ def run(
     batch: int | None = None,
     init_from: str | Path = "",
     init_matching: bool = False,
-    seed: int = 0,
+    seed: int | None = None,
     dtype: str = "auto",
     device: str = "auto",
     partition: str = "shuffle",
@@ -69,13 +69,13 @@ def run(
     loaders: int | Literal["auto"] | None = None,
     deadline_s: float = 60.0,
     save_every: int | Literal["auto"] | None = None,
-    eval_every: int = 0,
+    eval_every: int | None = None,
     eval_batch: int = 0,
     reduction: str = "auto",
-    keep: int = 3,
+    keep: int | None = None,
     checkpoint_copy: str | Path = "",
-    keep_best: str = "",
-    stop_early: str = "",
+    keep_best: str | None = None,
+    stop_early: str | None = None,
     restarts: int | None = None,
     skip_bad_steps: int = 0,
     accept_lost_state: bool = False,
@@ -102,7 +102,8 @@ def run(
 ) -> RunResult:
     """Train a task with a distributed pattern. This is the Python equivalent of ``weft run``.
 
-    Under torchrun, every process must call this function, and all of them get the same result.
+    Under torchrun, every process must call this function, and all of them get the same result. For a
+    ``weft.TrainerTask``, the trainer's arguments replace the defaults below.
 
     Args:
         task: A ``weft.Task`` instance, the name of a built-in task, or "path/to/file.py:Class".
@@ -117,7 +118,7 @@ def run(
         batch: The global batch size, summed over all workers. Defaults to the task's.
         init_from: A run, or one of its checkpoint folders, whose weights the model starts with.
         init_matching: Load only the weights of ``init_from`` whose names and shapes match. The plan lists the others.
-        seed: The random seed.
+        seed: The random seed. Defaults to 0.
         dtype: "float32", "float64", or "auto" to keep the task's dtypes.
         device: "auto", "cpu" or "cuda".
         partition: How examples are assigned to workers, such as "shuffle" or "dirichlet:0.3".
@@ -135,7 +136,7 @@ def run(
             a loss that compares examples.
         reduction: How to combine the losses of a batch's parts. "auto" finds out whether the loss is a "sum" over the
             examples. "mean" averages even a sum, as DistributedDataParallel does.
-        keep: The number of checkpoints to keep.
+        keep: The number of checkpoints to keep. Defaults to 3.
         checkpoint_copy: A folder or URL for a second copy of the checkpoints, from which the run can be resumed.
         keep_best: Also keep the checkpoint with the best value of this validation metric, such as "accuracy".
         stop_early: Stop when a validation metric no longer improves, as in "accuracy:patience=5".

@@ -32,7 +32,7 @@ def explain(
     epochs: float | None = None,
     batch: int | None = None,
     dtype: str = "auto",
-    eval_every: int = 0,
+    eval_every: int | None = None,
     eval_batch: int = 0,
     quiet: bool = False,
 ) -> HardwarePlan:

@@ -31,6 +31,7 @@ from weft.driver.launch_consistency import fingerprint
 from weft.driver.newest_checkpoint import find_checkpoint
 from weft.driver.parent_run import ParentCheckpoint, find_parent, find_retained, retain
 from weft.driver.planning.choices import Choices
+from weft.driver.planning.facts import EarlyChoices
 from weft.driver.planning.prepare import Prepared, prepare
 from weft.driver.planning.replanning import Replanner
 from weft.driver.rejoin import rejoin
@@ -99,6 +100,15 @@ def start(
     def lead(interrupts: Interrupts) -> RunResult:
         now = msgspec.structs.replace(launch, agents=session.agents)
         job = RepeatedCommand(config, run_dir, new_name(config, session.launch), now, command_of(request, config))
+        is_folder_open = not (run_dir or urls_of(run_dir, config))
+        unset = [*config.unset, "run_dir"] if is_folder_open else config.unset
+        try:
+            return train(dataclasses.replace(job, config=msgspec.structs.replace(config, unset=unset)), interrupts)
+        except EarlyChoices as chosen:
+            tracked = msgspec.structs.replace(config, track=chosen.track)
+            return train(dataclasses.replace(job, config=tracked, root=Path(chosen.folder or job.root)), interrupts)
+
+    def train(job: RepeatedCommand, interrupts: Interrupts) -> RunResult:
         finder = RunFinder(job, session, observer)
         result = None
         while result is None:  # each further lookup has one candidate less

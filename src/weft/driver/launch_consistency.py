@@ -9,7 +9,7 @@ from weft.config import Config, is_reference
 from weft.job.task_digest import file_of, main_file
 from weft.utils.redaction import without_secrets
 
-LEFT_OUT = ("task", "defaulted", "fitted", "format", "upgrades", "accept_lost_state")
+LEFT_OUT = ("task", "defaulted", "fitted", "unset", "task_settings", "format", "upgrades", "accept_lost_state")
 
 
 def fingerprint(command: str, config: Config, run_dir: str = "") -> dict[str, str]:

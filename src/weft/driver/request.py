@@ -30,6 +30,14 @@ from weft.user_code.importing import check_not_imported
 if TYPE_CHECKING:
     from weft.task import Task
 
+#: The settings that a task may choose, with the values by which the user leaves them open.
+UNSET: dict[str, tuple[Any, ...]] = {
+    **dict.fromkeys(("seed", "save_every", "eval_every", "keep", "keep_best", "stop_early"), (None,)),
+    "eval_batch": (None, 0),
+    "device": (None, AUTO),
+    "track": (None, ""),
+}
+
 
 def make_config(
     task: Task | str,
@@ -54,6 +62,8 @@ def make_config(
     parse_partitioner(settings["partition"])
     if batch is not None and batch < 1:
         raise ConfigError(f"batch={batch} is invalid. Use an integer of 1 or more.")
+    unset = [name for name, values in UNSET.items() if settings.get(name) in values]
+    settings = {name: value for name, value in settings.items() if value is not None or name not in UNSET}
     settings |= stored_settings(settings)
     settings["track"] = ",".join(parse_trackers(settings.get("track") or ""))
     defaulted = defaulted_settings(pattern, options)
@@ -68,6 +78,7 @@ def make_config(
         pattern=str(name),
         pattern_options=options,
         defaulted=defaulted,
+        unset=unset,
         cluster=place.name,
         grain_bytes=GRAIN_BYTES,
         **settings,

@@ -80,6 +80,7 @@ class RepeatedCommand:
     Attributes:
         name: The name for a new folder in runs/, which is used without ``run_dir``.
         command: The result of ``command_of``, which is compared with the one that a run has stored.
+        root: The folder to use in place of runs/.
     """
 
     config: Config
@@ -87,6 +88,7 @@ class RepeatedCommand:
     name: str
     launch: Launch
     command: Mapping[str, str]
+    root: Path = RUNS
 
     @cached_property
     def origin(self) -> Origin:
@@ -115,12 +117,13 @@ class RepeatedCommand:
             return [path] if RunFolder.holds_run(path) else [], path
 
         # A job that may be a restart does not know the timestamp in the name of its earlier folder.
-        taken = sorted(filter(RunFolder.holds_run, RUNS.glob(f"{self._prefix}*"))) if self._may_have_other_name else []
-        path = RUNS / self.name
+        earlier = self.root.glob(f"{self._prefix}*") if self._may_have_other_name else ()
+        taken = sorted(filter(RunFolder.holds_run, earlier))
+        path = self.root / self.name
         numbers = itertools.count(2)
         while RunFolder.holds_run(path):
             taken.append(path)
-            path = RUNS / f"{self.name}-{next(numbers)}"
+            path = self.root / f"{self.name}-{next(numbers)}"
         return list(dict.fromkeys(taken)), path
 
     def has_started(self, origin: Origin, is_finished: bool) -> bool:
@@ -166,7 +169,7 @@ class RepeatedCommand:
         """Glob patterns for the folders in which an earlier first host may have kept the run."""
         if self.run_dir:
             return [glob.escape(str(self.run_dir))]
-        return [f"{glob.escape(str(RUNS / (self._prefix if self._may_have_other_name else self.name)))}*"]
+        return [f"{glob.escape(str(self.root / (self._prefix if self._may_have_other_name else self.name)))}*"]
 
     @property
     def is_private(self) -> bool:

@@ -260,7 +260,7 @@ def find_changes(old: RunRecord, new: RunRecord, facts: Facts, has_options: bool
     if defaults:
         changes.notes.append(
             f"The task's defaults have changed ({', '.join(defaults.values())}), but they apply only to new runs. "
-            "To change the length of this one, pass --steps or --epochs."
+            "To change this one, pass options such as --steps or --epochs."
         )
     return changes
 

@@ -18,6 +18,7 @@ RECOMPUTE_FRACTION = (
 AUTOCAST = "Mixed precision with torch.autocast. fp16 also scales the loss, and suits GPUs without bfloat16."
 AUTOCAST_DTYPES = {"bf16": "bfloat16", "fp16": "float16"}
 MICRO_TOKENS = "Maximum padded size of a micro-batch (examples times length), for a task with example_length."
+DIVIDING_OPTIONS = frozenset({"accumulate", "microbatches", "micro_tokens"})  # they divide a local batch
 EVAL_BATCH_FACTOR = 4  # evaluation batches are this many times larger, because they store no activations
 
 
@@ -80,7 +81,7 @@ STEP_OPTION_NAMES = tuple(field.name for field in fields(StepOptions))
 
 def is_division_fitted(config: Config) -> bool:
     """Return True if Weft has made the micro-batches smaller after a lack of memory."""
-    return not {"accumulate", "microbatches", "micro_tokens"}.isdisjoint(config.fitted)
+    return not DIVIDING_OPTIONS.isdisjoint(config.fitted)
 
 
 def validation_batch_size(eval_batch: int, microbatch: int) -> int:

@@ -6,6 +6,7 @@ import importlib
 import json
 import re
 import tempfile
+import zipfile
 import zlib
 from collections import Counter
 from collections.abc import Mapping
@@ -30,6 +31,7 @@ from weft.utils.dtype_names import dtype_name
 from weft.utils.known_secrets import hide_known
 
 SHARD_BYTES = 5 * 10**9
+MAX_PROCESSOR_BYTES = 1 << 30
 BASE_FOLDER = "base"
 OTHER_TENSORS = "other_tensors.safetensors"
 #: The name of each library's weight files, without the shard's number and the suffix.
@@ -72,12 +74,17 @@ class FolderWriter:
         self.bytes = 0
         self.warnings: list[str] = []
 
-    def write(self, models: list[Pretrained], state: State) -> None:
+    def write(self, models: list[Pretrained], state: State, processor: Path) -> None:
+        """Write the folder. ``processor`` is the run's archive of a tokenizer or a processor, which may not exist."""
         state = {plain_key(key): tensor for key, tensor in state.items()}
+        if models[0].is_standalone:
+            state = {key: tensor for key, tensor in state.items() if key.startswith(models[0].prefix)}
         self.output.parent.mkdir(parents=True, exist_ok=True)
         nearest = self.output if self.output.exists() else self.output.parent  # a failure must not create the folder
         with tempfile.TemporaryDirectory(dir=nearest, prefix=".export-") as temporary:
             staging = Path(temporary)
+            if processor.exists():
+                extract(processor, staging)
             # Programs rely on the layout of transformers and peft models, so diffusers models only add subfolders.
             main = [model for model in models if model.library == "transformers" or model.base_prefix] or models
             for model in models:
@@ -157,6 +164,8 @@ class FolderWriter:
                     config["init_lora_weights"] = True  # methods such as PiSSA would modify the base a second time
                 config.pop("layer_replication", None)  # the base already has the replicated layers
             write_json(target / "adapter_config.json", config)
+        if model.generation_config and (folder / "tokenizer_config.json").exists():  # a trainer adapts it to that
+            write_json(folder / "generation_config.json", json.loads(model.generation_config))
         if why_base_needed:
             self._write_model(folder / BASE_FOLDER, model, base_state(model, state))
             self.warnings.append(f"The adapter needs the base model in {base_path}, because {why_base_needed}.")
@@ -179,6 +188,18 @@ class FolderWriter:
             else:
                 self.bytes += path.stat().st_size
                 path.replace(target / path.name)
+
+
+def extract(archive: Path, folder: Path) -> None:
+    try:
+        with zipfile.ZipFile(archive) as files:
+            if sum(each.file_size for each in files.infolist()) > MAX_PROCESSOR_BYTES:
+                raise zipfile.BadZipFile(f"its files exceed {MAX_PROCESSOR_BYTES >> 20} MiB")
+            files.extractall(folder)
+    except (zipfile.BadZipFile, zlib.error) as error:
+        raise CheckpointError(
+            f"The run's {archive.name} is damaged: {error}. Remove it, and add the tokenizer to the export yourself."
+        ) from error
 
 
 def outside(models: list[Pretrained], state: State) -> State:

@@ -19,11 +19,11 @@ from weft.errors import CheckpointError, ConfigError, UnknownName, reject_urls
 from weft.finished_run.casting import cast_state, parse_dtype
 from weft.finished_run.huggingface_export import FolderWriter, described_models
 from weft.finished_run.tensor_files import check_dense, write_safetensors, write_torch
-from weft.job.trained_model import best_step, check_model_complete, pick_checkpoint
+from weft.job.trained_model import best_of, best_step, check_model_complete, pick_checkpoint
 from weft.resilience.checkpoint import writing
 from weft.resilience.checkpoint.store import stored_model
 from weft.storage.atomic import temporary_path
-from weft.storage.run_folder import RunFolder
+from weft.storage.run_folder import PROCESSOR, RunFolder
 from weft.utils.manual_pages import with_page
 from weft.version import __version__
 
@@ -59,8 +59,8 @@ def export(
 ) -> Exported:
     """Export the model of a run, one tensor at a time. This is the Python equivalent of ``weft export``.
 
-    By default, the latest intact checkpoint is exported. A safetensors file records the task, the step and Weft's
-    version in its metadata.
+    By default, the latest intact checkpoint is exported, or the best one for a trainer with ``load_best_model_at_end``.
+    A safetensors file records the task, the step and Weft's version in its metadata.
 
     Args:
         run_dir: The run's folder or URL.
@@ -94,10 +94,11 @@ def export(
         raise ConfigError(f"best=True and step={step} both select the checkpoint to export. Use only one of them.")
     target = None if dtype is None else parse_dtype(dtype)
     reject_urls(output=output)
-    folder = RunFolder.open(run_dir)
+    folder = RunFolder.open(run_dir, PROCESSOR)
     path = Path(output) if output is not None else folder.outputs / FORMATS[to]
     check_output(path, is_folder=to == "huggingface", force=force)
     check_model_complete(folder)
+    best = best or (step is None and folder.config().ends_with_best and best_of(folder) is not None)
     checkpoint, skipped = pick_checkpoint(folder, best_step(folder) if best else step)
     model = stored_model(checkpoint)
     if to != "torch":
@@ -106,7 +107,7 @@ def export(
     with writing(path):
         if to == "huggingface":
             writer = FolderWriter(path, metadata, target)
-            writer.write(described_models(checkpoint), model)
+            writer.write(described_models(checkpoint), model, folder.path / PROCESSOR)
             return Exported(
                 path,
                 checkpoint.step,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Collection, Mapping
 from typing import Any
 
@@ -9,6 +10,7 @@ from msgspec.structs import replace
 
 from weft.config import Config
 from weft.engine.pattern import Pattern
+from weft.engine.step_options import StepOptions
 from weft.patterns import registry
 
 #: The pattern options among them, with their defaults. The others are the fields in ``RUN_SETTINGS``.
@@ -46,12 +48,13 @@ def defaulted_settings(pattern: Pattern | str, options: Mapping[str, Any]) -> li
         return ["pattern"]
     if not isinstance(pattern, Pattern):
         return []
-    return [name for name, value in step_options_in(options).items() if name in OPTIONS and value == OPTIONS[name]]
+    defaults = dataclasses.asdict(StepOptions()) | OPTIONS
+    return [name for name, value in step_options_in(options).items() if name in defaults and value == defaults[name]]
 
 
 def is_set_by_user(config: Config, name: str) -> bool:
     has_value = bool(getattr(config, name)) if name in RUN_SETTINGS else name in step_options_in(config.pattern_options)
-    return has_value and name not in (*config.defaulted, *config.fitted)
+    return has_value and name not in (*config.defaulted, *config.fitted) and not config.is_from_task(name)
 
 
 def after_resume(
@@ -65,6 +68,10 @@ def after_resume(
         kept |= step_options_in(config.pattern_options).keys() - step_options_in(options).keys()
     defaulted = [name for name in config.defaulted if name in kept]
     defaulted += defaulted_settings(pattern or "", config.pattern_options)
+    if own := config.task_settings:
+        config = replace(
+            config, task_settings=replace(own, chosen=[name for name in own.chosen if name not in settings])
+        )
     return replace(config, defaulted=defaulted, fitted=[name for name in config.fitted if name in kept])
 
 

@@ -95,7 +95,7 @@ class RunResult:
     layout: dict[str, Any] = field(default_factory=dict)
     throughput: dict[str, float] = field(default_factory=dict)
 
-    def model(self, best: bool = False, *, task: Task | None = None) -> torch.nn.Module:
+    def model(self, best: bool | None = None, *, task: Task | None = None) -> torch.nn.Module:
         """Load the trained model into this process.
 
         The model is built as on a worker, by calling the task's ``data()`` and ``model()``. If the run has been
@@ -103,7 +103,8 @@ class RunResult:
         ``weft.task_state``.
 
         Args:
-            best: Load the checkpoint kept by ``keep_best`` instead of the last one.
+            best: Load the checkpoint kept by ``keep_best`` instead of the last one. That is the default only for a
+                trainer with ``load_best_model_at_end``.
             task: A task that builds the model in place of the run's own.
 
         Returns:
@@ -119,6 +120,8 @@ class RunResult:
         from weft.job.trained_model import result_checkpoint, trained_model  # it imports torch
 
         folder = RunFolder.open(self._location)
+        if best is None:
+            best = bool(self.best_step) and folder.config().ends_with_best
         checkpoint = result_checkpoint(folder, self.steps, self.best_step if best else None)
         return trained_model(folder, vars(self).get("_task") if task is None else task, checkpoint)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from weft.config import Config
+from weft.config import KEEP_ALL, Config
 from weft.engine.facts import Facts, ModelFacts
 from weft.engine.pattern import Pattern
 from weft.resilience.intervals import (
@@ -37,6 +37,7 @@ class Saving:
         hash_s: The estimated time in which a worker verifies that its frozen parameters are unchanged.
         is_single: Whether the host keeps one snapshot instead of two. Each is then written to disk, before the next one
             overwrites it.
+        writes_snapshots: Whether snapshots also become checkpoints while the run trains.
     """
 
     every: int = 0
@@ -47,13 +48,14 @@ class Saving:
     worker_bytes: int = 0
     hash_s: float = 0.0
     is_single: bool = False
+    writes_snapshots: bool = True
 
     def describe(self, total_steps: int, keep: int) -> str:
         """Describe where and how often the run saves, for the plan."""
         fixed = ""
         if 0 < self.every < total_steps:
             fixed = f"every {self.every} steps and " if self.every > 1 else "every step and "
-        text = f"{fixed}at the end, the last {keep} are kept"
+        text = f"{fixed}at the end, {'all' if keep == KEEP_ALL else f'the last {keep}'} are kept"
         if not self.is_adaptive:
             return text
         cost_s = estimated_cost_s(self.worker_bytes, self.in_memory) + self.hash_s
@@ -66,13 +68,15 @@ class Saving:
         if not self.in_memory:
             why = f"{format_bytes(self.host_bytes)} of snapshots do not fit in memory"
             return f"on disk about every {often} ({why}); also {text}"
+        size = format_bytes(self.host_bytes)
         if self.is_single:
-            size = format_bytes(self.host_bytes)
             return f"in memory ({size}) and from there to disk about every {often}; also {text}"
+        if not self.writes_snapshots:
+            return f"in memory ({size}) about every {often}, in case a worker fails; on disk {text}"
         rarely_s = background_interval_s(estimated_cost_s(self.worker_bytes, in_memory=False))
         rarely = format_seconds(round(max(rarely_s, often_s)))  # only a snapshot can be written
         return (
-            f"in memory ({format_bytes(self.host_bytes)}) about every {often}, in case a worker fails; on disk about "
+            f"in memory ({size}) about every {often}, in case a worker fails; on disk about "
             f"every {rarely}, in case the machine fails (both adapt to the measured cost); also {text}"
         )
 
@@ -131,19 +135,26 @@ def choose_saving(config: Config, facts: Facts, pattern: Pattern, total_steps: i
     hash_speed = GPU_HASH_SPEED if facts.machines.device == "cuda" else CPU_HASH_SPEED
     hash_s = frozen_bytes(facts.model) * worker_share(config, facts, pattern) / hash_speed
     sizes = (nbytes, host_bytes, worker_bytes, hash_s)
-    if config.save_every is not None:
-        return Saving(config.save_every, False, in_memory, *sizes)
     period = recovery.sync_period(facts, config)
     longest = recovery.longest_save_interval(total_steps)
+    # Injected faults strike at fixed steps, so their runs should restart from fixed steps too.
+    may_adapt = has_launcher and recovery.takes_snapshots and longest >= total_steps and not config.faults
+    # A second snapshot must fit even if the host keeps only one, because it is needed while the disk fails.
+    is_single = in_memory and len(facts.machines.hosts) < 2 and host_bytes - nbytes > SECOND_SHARE * room
+
+    if config.save_every is not None and config.is_from_task("save_every"):
+        # A trainer's arguments say which checkpoints to keep, and are no reason to recover more slowly.
+        every = math.ceil(config.save_every / period) * period
+        return Saving(every, may_adapt and in_memory and not is_single, in_memory, *sizes, writes_snapshots=False)
+    if config.save_every is not None:
+        return Saving(config.save_every, False, in_memory, *sizes)
     every = max(MIN_SAVE_EVERY, total_steps // 10)
     every = math.ceil((longest if longest < min(every, total_steps) else every) / period) * period
-    # Injected faults strike at fixed steps, so their runs should restart from fixed steps too.
-    if not (has_launcher and recovery.takes_snapshots and longest >= total_steps) or config.faults:
+    if not may_adapt:
         return Saving(every, False, in_memory, *sizes)
     # If saves between the pattern's own synchronizations change the result, they must stay at the same steps.
     if recovery.pause_period(facts, config):
         every = 0
-    # A second snapshot must fit even if the host keeps only one, because it is needed while the disk fails.
-    if in_memory and len(facts.machines.hosts) < 2 and host_bytes - nbytes > SECOND_SHARE * room:
+    if is_single:
         return Saving(every, True, in_memory, nbytes, nbytes, worker_bytes, hash_s, is_single=True)
     return Saving(every, True, in_memory, *sizes)

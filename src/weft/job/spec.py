@@ -54,6 +54,8 @@ class Job(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     host_gpus: list[int] = []  # those of all workers on its host, whose memory it reads
     shares_gpus: bool = True  # False if an outer launcher may have given each process its own GPU
     is_checked: bool = False  # see Session.is_task_checked
+    opens_run: bool = False  # the launcher would start again with another folder or other trackers
+    needs_processor: bool = False  # the launcher stores the tokenizer or processor of the task
     stands_by: bool = False  # the worker loads its data, and then waits for its real job
     is_timed: bool = True  # False for the check of a host, on which no plan is based
     measures_rounding: bool = False  # see PreflightRequest

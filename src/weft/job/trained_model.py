@@ -27,6 +27,7 @@ from weft.resilience.scoreboard import Best, Scores
 from weft.storage.run_folder import FINISHED, RunFolder, finished_steps
 from weft.task import Task
 from weft.task_support.progress import PROGRESS_ATTR, set_progress
+from weft.trainer.task import follow_run
 
 
 def result_checkpoint(folder: RunFolder, steps: int, best: int | None) -> Checkpoint:
@@ -89,6 +90,7 @@ def new_model(folder: RunFolder, task: Task | TaskRef, seed: int, loaded: Checkp
             if not task.pickled and os.path.isdir(begun_in := folder.origin().surroundings.folder):
                 at_end.enter_context(contextlib.chdir(begun_in))  # the task's paths are relative to that folder
             task = load_task(task)
+        follow_run(task, folder.config())
         workload = earlier_pattern(folder).workload
         if workload.has_private_data:
             mark_private(task)

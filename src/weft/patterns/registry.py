@@ -8,7 +8,7 @@ from typing import Any
 
 from weft.config import Config, is_reference
 from weft.engine.pattern import Pattern
-from weft.engine.step_options import STEP_OPTION_NAMES, StepOptions
+from weft.engine.step_options import DIVIDING_OPTIONS, STEP_OPTION_NAMES, StepOptions
 from weft.errors import ConfigError, Incompatible, UnknownName
 from weft.patterns.allreduce.pattern import AllReduce
 from weft.patterns.custom.pattern import CustomPattern, EarlierCustomPattern
@@ -20,6 +20,7 @@ from weft.patterns.model_parallel.pattern import Mesh, Pipeline, Sharded, Tensor
 from weft.patterns.parameter_server.pattern import ParameterServer
 from weft.patterns.user_patterns import load_class
 from weft.settings.options import construct
+from weft.utils.arithmetic import ceil_div
 
 AUTO = "auto"  # in place of a pattern's name, it lets the planner choose one (see job/layouts.py)
 PATTERNS: dict[str, type[Pattern]] = {
@@ -59,7 +60,44 @@ def build(name: str, options: Mapping[str, Any]) -> Pattern:
 
 def pattern_of(config: Config) -> Pattern:
     """Create a run's pattern, with the choices that its config has recorded."""
-    return build(config.pattern, config.pattern_options).for_run(config)
+    return build(config.pattern, options_with_defaults(config)).for_run(config)
+
+
+def options_with_defaults(config: Config) -> Mapping[str, Any]:
+    """Return a run's pattern options, together with the step options of its task that the pattern has."""
+    own = config.pattern_options
+    settings = config.task_settings
+    if settings is None:
+        return own
+    pattern = build(config.pattern, own)
+    given = {*own, *(name for holder in pattern.nests for name in _given_options(own.get(holder, {})))}
+    given -= {*config.defaulted} - {*config.fitted}  # an instance has a value for every option
+    defaults = dict(settings.step_options)
+
+    # Keep the size of the task's micro-batches, whatever the layout. A pipeline may choose smaller ones.
+    workload = pattern.workload
+    local_batch = config.batch // workload.num_local_batches(config.workers)
+    count = ceil_div(local_batch, settings.micro_batch)
+    stages = workload.num_stages(config.workers)
+    if count > stages and given.isdisjoint(DIVIDING_OPTIONS):
+        defaults["microbatches" if stages > 1 else "accumulate"] = count
+
+    cls = type(pattern)
+    options = dict(own)
+    applied = {name: value for name, value in defaults.items() if name in _option_names(cls) - given}
+    for name, value in stored_options(cls, applied).items():
+        options[name] = _given_options(own.get(name, {})) | value if name in cls.nests else value
+    return options
+
+
+def unapplied_step_options(config: Config) -> list[str]:
+    """Return the step options of a run's task that its pattern does not have."""
+    asked = config.task_settings.step_options if config.task_settings else {}
+    return [name for name in asked if name not in _option_names(class_of(config.pattern))]
+
+
+def _option_names(cls: type[Pattern]) -> set[str]:
+    return {*(field.name for field in dataclasses.fields(cls)), *step_aliases(cls)}
 
 
 def stand_in_for(pattern: Pattern) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import torch
 from weft.clusters.base import ProcessHandle, resolve
 from weft.comm.fault_injection import Fault, FaultyLink
 from weft.comm.link import WORLD, Link
-from weft.config import Config, TaskRef
+from weft.config import Config
 from weft.engine.context import Context, SafePoint
 from weft.engine.facts import Facts
 from weft.engine.model.devices import worker_device
@@ -19,7 +19,7 @@ from weft.engine.pattern import CommGroup
 from weft.engine.step.exchange import Exchange
 from weft.engine.training.replica import Replica
 from weft.engine.update import Update
-from weft.job.task_loading import load_task
+from weft.job.task_defaults import task_for
 from weft.patterns import registry
 from weft.resilience.task_faults import inject_task_faults
 from weft.task import Task
@@ -54,7 +54,7 @@ def first_steps(
     facts: Facts,
     total_steps: int,
     watch: Callable[[Replica, Exchange, Update], None] | None = None,
-    load: Callable[[TaskRef], Task] = load_task,
+    adapt: Callable[[Task], Task] = lambda task: task,
 ) -> Iterator[Iterator[SafePoint]]:
     """Set up this process for training, and yield an iterator that advances the training by one update at a time.
 
@@ -69,7 +69,7 @@ def first_steps(
     pattern = registry.pattern_of(config)
     rank = handle.spec.member
     role = next(r for r in pattern.roles(config.workers) if r.name == handle.spec.role)
-    task = load(config.task)
+    task = adapt(task_for(config))
     inject_task_faults(task, [fault for fault in permanent_faults(config) if fault.rank == rank], step=lambda: 0)
     device = worker_device(facts.machines, rank)
     links[WORLD].check_nccl()

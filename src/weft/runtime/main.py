@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import os
 import platform
@@ -35,8 +36,9 @@ from weft.engine.step.global_batch.group import checking_gathers
 from weft.errors import ConfigError, RunFolderError, WeftError
 from weft.job import validation
 from weft.job.spec import Job
+from weft.job.task_defaults import apply_task_defaults, early_choices, recorded_defaults, task_for
 from weft.job.task_digest import instance_version
-from weft.job.task_loading import load_task, mark_private, task_options
+from weft.job.task_loading import mark_private, task_options
 from weft.job.trained_model import check_model_complete, pick_checkpoint
 from weft.machine.gpu_memory import GpuMemory, reporting_gpu_memory
 from weft.machine.out_of_memory import phases_to
@@ -61,6 +63,7 @@ from weft.storage.bounded_json import decode_json
 from weft.storage.run_folder import CHECKPOINTS, DATA, RunFolder
 from weft.task import Task
 from weft.task_support.members import guarding_after_update
+from weft.trainer.task import follow_run, processor_archive
 from weft.utils.dtype_names import dtype_name
 from weft.utils.library_versions import LIBRARIES, is_upgraded, library_versions
 from weft.utils.redaction import recorded_settings
@@ -86,7 +89,17 @@ def learn_facts(handle: ProcessHandle) -> None:
         sending_start(handle.send),
     ):
         mark_start("importing the task")
-        config, facts = inspect_task(job, lambda cost: handle.send({"built": msgspec.to_builtins(cost)}))
+        task = task_of(job.config)
+        config, why = apply_task_defaults(job.config, task)
+        validation.check(config)
+        if job.opens_run and (choices := early_choices(job.config, config)):
+            handle.send({"early_choices": choices})
+            return
+        config, facts = inspect_task(job, task, config, lambda cost: handle.send({"built": msgspec.to_builtins(cost)}))
+        if why:
+            facts = facts.with_findings(about_data=[why, *facts.findings.about_data])
+        if job.needs_processor and (archive := processor_archive(task)):
+            handle.send({"processor": base64.b64encode(archive).decode()})
     handle.send(
         {
             "facts": msgspec.to_builtins(facts),
@@ -120,11 +133,8 @@ def with_gpu_memory(facts: Facts, job: Job) -> Facts:
     return msgspec.structs.replace(facts, machines=msgspec.structs.replace(facts.machines, workers=workers))
 
 
-def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: None) -> tuple[Config, Facts]:
-    """Return the config with the task's defaults filled in, and the results of the preflight."""
-    task = task_of(job.config)
-    config, why = apply_task_defaults(job.config, task)
-    validation.check(config)
+def inspect_task(job: Job, task: Task, config: Config, on_built: Callable[[DataCost], None]) -> tuple[Config, Facts]:
+    """Run the preflight for ``config``, which has the task's defaults. Return it with the findings, and the facts."""
     pattern = pattern_of(config)
     known = job.facts.data.indexes if job.facts else known_indexes(job.run_dir)
     options = unpinned = {}
@@ -155,11 +165,9 @@ def inspect_task(job: Job, on_built: Callable[[DataCost], None] = lambda cost: N
     adds_sampler = job.resume_step and config.sampling is None  # ``check_resumable`` then has the better error
     config = adopt_sampling(config, facts.data, 0 if adds_sampler else job.config.batch)
     facts = with_gpu_memory(facts, job)
-    record = msgspec.structs.replace(facts.task.record, task_options=options, task_defaults=plain_value(task.defaults))
+    record = msgspec.structs.replace(facts.task.record, task_options=options, task_defaults=recorded_defaults(task))
     versions = library_versions() | ({"the task": instance} if instance else {})
     facts = facts.with_task(record=record, unpinned_options=unpinned, libraries=versions)
-    if why:
-        facts = facts.with_findings(about_data=[why, *facts.findings.about_data])
     return config, facts
 
 
@@ -174,7 +182,7 @@ def pattern_of(config: Config) -> Pattern:
 def task_of(config: Config) -> Task:
     """Load the run's task, and tell it if its examples must stay private."""
     config.remember_secrets()
-    task = load_task(config.task, config.pinned_options)
+    task = task_for(config)
     if pattern_of(config).workload.has_private_data:
         mark_private(task)
     return task
@@ -191,17 +199,6 @@ def known_indexes(run_dir: str) -> dict[str, Index]:
         raise RunFolderError(
             f"{path} cannot be read: {error}. Remove it, and the data will be indexed again."
         ) from error
-
-
-def apply_task_defaults(config: Config, task: Task) -> tuple[Config, str]:
-    """Fill unset settings with the task's defaults. Return the new config and an explanation for the plan, if any."""
-    defaults = task.defaults
-    options, why = pattern_of(config).resolver.task_defaults(task, config.partition)
-    config = msgspec.structs.replace(config, pattern_options={**config.pattern_options, **options})
-    if config.steps is None and config.epochs is None and pattern_of(config).workload.fixed_updates is None:
-        length = {"steps": defaults.steps} if defaults.steps is not None else {"epochs": defaults.epochs}
-        config = msgspec.structs.replace(config, **pattern_of(config).workload.default_length(length))
-    return msgspec.structs.replace(config, batch=config.batch or defaults.batch), why
 
 
 def find_checkpoint(handle: ProcessHandle) -> None:
@@ -326,6 +323,7 @@ class RoleProcess:
             when_cuda_starts(lambda: device_of(handle.spec, job))
         is_loaded = early is not None and early.suits(config, device_of(handle.spec, job))
         self.task = early.task if early is not None and is_loaded else task_of(config)
+        follow_run(self.task, config)  # an early task has seen an incomplete one
         self.device = device_of(handle.spec, job)
         reporter.usage = Usage(self.device)
         self.unread: dict[int, Any] = {}

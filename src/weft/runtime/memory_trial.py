@@ -14,8 +14,9 @@ from weft.engine.preflight.sampling import adopt_sampling
 from weft.engine.preflight.trial import builder_for, run_phases
 from weft.errors import Incompatible
 from weft.job.spec import Job
+from weft.job.task_defaults import apply_task_defaults
 from weft.patterns import registry
-from weft.runtime.main import apply_task_defaults, pattern_of, task_of, use_gpu_of, with_gpu_memory
+from weft.runtime.main import pattern_of, task_of, use_gpu_of, with_gpu_memory
 
 
 def measure_memory(handle: ProcessHandle) -> None:

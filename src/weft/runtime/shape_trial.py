@@ -16,8 +16,9 @@ from weft.engine.preflight.sampling import adopt_sampling
 from weft.engine.preflight.shapes.stand_in_weights import without_weights
 from weft.engine.preflight.shapes.trace import trace_task
 from weft.job.spec import Job, TraceJob
+from weft.job.task_defaults import apply_task_defaults
 from weft.machine.gpu_table import Gpu, find_gpu
-from weft.runtime.main import apply_task_defaults, pattern_of, task_of, use_gpu_of, with_gpu_memory
+from weft.runtime.main import pattern_of, task_of, use_gpu_of, with_gpu_memory
 from weft.utils.status import status_to
 
 
@@ -37,6 +38,8 @@ def _trace(handle: ProcessHandle, job: Job, gpu: Gpu | None, recompute: Sequence
     task = task_of(job.config)
     config, _ = apply_task_defaults(job.config, task)
     request = PreflightRequest(task, pattern_of(config), config, per_host=job.per_host)
+    of_task = float(request.pattern.step_options.recompute)  # which the launcher did not know
+    recompute = list(dict.fromkeys([*recompute, of_task]))
 
     device, why, name = torch.device("cuda"), "planned", ""
     if not is_planned:

@@ -162,7 +162,7 @@ SETTINGS: dict[str, RunSetting] = {
     ),
 }
 #: Settings that default to None, so that the task, the cluster or the pattern can choose them.
-DEFAULT_TO_NONE = ("workers", "batch", "balance")
+DEFAULT_TO_NONE = ("workers", "batch", "balance", "seed", "eval_every", "keep", "keep_best", "stop_early")
 
 
 def takes_settings(

@@ -19,6 +19,7 @@ from weft.storage.run_folder import (
     DATA,
     ORIGIN,
     PLAN,
+    PROCESSOR,
     STORED_ENTRIES,
     RunFolder,
 )
@@ -45,7 +46,7 @@ def holds_run(url: BucketPath) -> bool:
     if CONFIG in taken and taken & {ORIGIN, PLAN}:
         return True
     if ORIGIN in taken:
-        taken -= {ORIGIN, PLAN, DATA}  # a first upload that was interrupted
+        taken -= {ORIGIN, PLAN, DATA, PROCESSOR}  # a first upload that was interrupted
     taken = {name for name in taken if (url / name).call("du")}  # some servers keep listing an emptied prefix
     if taken:
         raise RunFolderError(f"{url} already contains {min(taken)}, which a run would overwrite. Choose another URL.")

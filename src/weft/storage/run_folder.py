@@ -33,6 +33,7 @@ from weft.utils.urls import is_url
 
 CONFIG = "config.json"
 DATA = "data.json"
+PROCESSOR = "processor.zip"  # the files of a trainer's tokenizer or processor, for the export
 RESULT = "result.json"
 EVENTS = "events.jsonl"
 PLAN = "plan.json"
@@ -60,6 +61,7 @@ STORED_ENTRIES = (
     ORIGIN,
     PLAN,
     DATA,
+    PROCESSOR,
     PEERS,
     CONFIG,
     FINISHED,
@@ -240,6 +242,10 @@ class RunFolder:
             if is_too_deep(text):
                 raise RunFolderError(f"Cannot write {name}: {TOO_DEEP}. Use options that are less deeply nested.")
             write_atomically(self.path / name, text + b"\n")
+
+    def write_bytes(self, name: str, content: bytes) -> None:
+        with self._writing(name):
+            write_atomically(self.path / name, content)
 
     @contextlib.contextmanager
     def _writing(self, name: str) -> Iterator[None]:

@@ -5,15 +5,23 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sized
 from dataclasses import fields, is_dataclass
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, TypeVar
 
 from weft.errors import TaskError
+
+T = TypeVar("T")
 
 #: The attribute of a batch's tensors that holds (number of examples, whether the tensor itself is the batch). On the
 #: tensors, the count survives when a task unpacks and rebuilds the batch, and is freed with them.
 EXAMPLE_COUNT_ATTR = "_weft_made_of"
 #: (reference, number of examples) for batches without tensors, such as texts or graphs, by the batch's id.
 TENSORLESS_BATCHES: dict[int, tuple[Callable[[], Any], int]] = {}
+
+
+def estimate(num_examples: T) -> T:
+    """Mark a ``num_examples`` that does not know the loss. Weft then still looks for a cross-entropy's denominator."""
+    vars(num_examples)["is_estimate"] = True
+    return num_examples
 
 
 def is_tensor(value: Any) -> bool:

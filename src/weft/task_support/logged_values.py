@@ -82,17 +82,17 @@ class TaskLog:
         return {name: total / weight for name, (total, weight) in self.sums().items()}
 
 
-def record(name: str, value: Any) -> None:
-    """Record a value for the training pass that is running in this thread, if there is one."""
+def record(name: str, value: Any, factor: float = 1.0) -> None:
+    """Record a value for the training pass that is running in this thread, if any, with ``factor`` times its weight."""
     import torch
 
     if torch.compiler.is_dynamo_compiling():  # a compiled graph would lose the value
-        torch.compiler.disable(_record)(name, value)
+        torch.compiler.disable(_record)(name, value, factor)
     else:
-        _record(name, value)
+        _record(name, value, factor)
 
 
-def _record(name: str, value: Any) -> None:
+def _record(name: str, value: Any, factor: float) -> None:
     import torch
 
     _check_name(name)
@@ -111,7 +111,7 @@ def _record(name: str, value: Any) -> None:
         value = _as_float(name, value)
 
     if log is not None:
-        log.entries.append((str(name), value, log._weight))
+        log.entries.append((str(name), value, log._weight * factor))
 
 
 def _check_name(name: object) -> None:

@@ -80,6 +80,20 @@ def wrapped(owner: Any, path: str, wrapper: Callable[..., Any]) -> Iterator[None
 
 
 @contextmanager
+def assigning(owner: Any, **values: Any) -> Iterator[None]:
+    """Set attributes of an instance or a module for the duration of the block. Its other changes stay."""
+    attributes = vars(owner)
+    original = {name: attributes[name] for name in values if name in attributes}
+    attributes.update(values)
+    try:
+        yield
+    finally:
+        for name in values.keys() - original.keys():
+            attributes.pop(name, None)
+        attributes.update(original)
+
+
+@contextmanager
 def overriding(attributes: dict[str, Any], values: Mapping[str, Any]) -> Iterator[None]:
     """Put ``values`` into ``attributes``. Afterward, undo that and any change that the block has made."""
     original = dict(attributes)

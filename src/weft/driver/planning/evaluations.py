@@ -12,6 +12,7 @@ from weft.engine.metric_goals import NO_VALIDATION
 from weft.engine.pattern import Pattern
 from weft.errors import ConfigError
 from weft.resilience.scoreboard import KEEP_BEST, STOP_EARLY, Criterion, criteria_of, parse_criterion
+from weft.utils.arithmetic import ceil_div
 from weft.utils.name_lists import counted
 
 EVALUATIONS = 20  # the target number of evaluations for a run with fewer epochs than this
@@ -26,6 +27,10 @@ def with_evaluations(config: Config, facts: Facts, pattern: Pattern, total: int)
     for flag, value in asked.items():
         if value and not (facts.data.test_examples or pattern.workload.has_remote_data):
             raise ConfigError(f"{flag} needs validation metrics, but {NO_VALIDATION}. Return one, or remove {flag}.")
+
+    if config.is_from_task("eval_every"):
+        period = pattern.recovery.sync_period(facts, config)
+        config = msgspec.structs.replace(config, eval_every=ceil_div(config.eval_every, period) * period)
 
     keep, stop = criteria_of(config, pattern.metric_goals(facts))
     if not (keep or stop or facts.task.schedule_metric):

@@ -22,6 +22,14 @@ from weft.utils.status import show_status
 logger = logging.getLogger(__name__)
 
 
+class EarlyChoices(Exception):
+    """Raised if the task chooses where its run is stored or tracked, so that the launcher must start again."""
+
+    def __init__(self, folder: str, track: str) -> None:
+        self.folder = folder
+        self.track = track
+
+
 def learn_facts(
     session: Session,
     observer: Observer,
@@ -49,6 +57,8 @@ def learn_facts(
         payload = msgspec.to_builtins(job)
         del payload["gateway"]  # so that the process does not connect to it
         reply = call(session, observer, entry, payload, on_message=on_message)
+        if "early_choices" in reply:
+            raise EarlyChoices(**reply["early_choices"])
         mark_start("planning")
         session.setup_s = max(session.setup_s, reply.get("seconds", 0))
         completed = msgspec.convert(reply["config"], Config, strict=False)

@@ -17,9 +17,12 @@ from weft.driver.planning.memory import describe_logits, memory_of
 from weft.engine.facts import DataFacts, Facts, LoadingFacts
 from weft.engine.local_batches import plan_local_batches
 from weft.engine.pattern import Pattern, enumerate_processes
+from weft.job.fitted_settings import ISLAND, step_options_in
 from weft.job.saving import Saving
+from weft.patterns.registry import options_with_defaults, unapplied_step_options
 from weft.plan import MemberPlan, Plan
 from weft.report.formatting import format_members
+from weft.utils.shell_commands import format_arguments
 
 BALANCE_AUTO = "local batches follow each worker's measured speed, as far as its memory allows"
 
@@ -61,6 +64,8 @@ def make_plan(
         choices["loaders"] = describe_loaders(config, facts.loading)
     if facts.features:
         choices["hooks"] = ", ".join(facts.features)
+    if config.task_settings:
+        choices["trainer"] = describe_task_settings(config)
     if config.max_workers:
         choices["workers"] = describe_worker_limits(config)
     checkpoints = saving.describe(total_steps, config.keep)
@@ -105,6 +110,17 @@ def make_plan(
         ],
         config={k: v for k, v in msgspec.to_builtins(config).items() if k != "task"},
     )
+
+
+def describe_task_settings(config: Config) -> str:
+    """List the options and the settings that are in effect because a trainer's arguments ask for them."""
+    own = step_options_in(config.pattern_options).items()
+    options = dict(each for each in step_options_in(options_with_defaults(config)).items() if each not in own)
+    options.pop(ISLAND, None)
+    names = [name for name in ("seed", "eval_every", "eval_batch") if config.is_from_task(name)]
+    text = format_arguments({**{name: getattr(config, name) for name in names}, "pattern_options": options})
+    unapplied = " or ".join(unapplied_step_options(config))
+    return f"a global batch of {config.batch}; {text}" + (f"; this pattern has no {unapplied}" if unapplied else "")
 
 
 def describe_speeds(speeds: Sequence[float]) -> str:

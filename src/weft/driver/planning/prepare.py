@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import dataclasses
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -12,7 +13,7 @@ from typing import Any
 import msgspec
 
 from weft.clusters.base import LinkSpec, Session
-from weft.config import Config
+from weft.config import KEEP_ALL, Config
 from weft.driver.newest_checkpoint import NewestCheckpoint, changed_data_warning, resume_notes
 from weft.driver.parent_run import ParentCheckpoint
 from weft.driver.planning.auto.balancing import with_automatic_balance
@@ -43,7 +44,7 @@ from weft.plan import Plan
 from weft.report.exporters import Observer, Observers, SilentObserver
 from weft.resilience.disk import check_writable, free_bytes
 from weft.resilience.inventory import current_checkpoints
-from weft.storage.run_folder import RunFolder
+from weft.storage.run_folder import PROCESSOR, RunFolder
 from weft.user_code.pinned_sources import read_pattern_sources
 from weft.utils.formatting import format_bytes
 from weft.utils.manual_pages import with_page
@@ -181,8 +182,10 @@ def inspect_and_choose(
                     measures_speed=early.measures_speed,
                     resume_step=resume_step,
                     probes=probes,
+                    opens_run=folder is not None,
+                    needs_processor=folder is not None and not (checkpoint and (folder.path / PROCESSOR).exists()),
                 )
-                config, facts = learn_facts(session, observer, job, on_message=early.on_message)
+                config, facts = learn_facts(session, observer, job, on_message=partial(_on_message, early, folder))
             break
         except MemberFailed as error:
             if folder is None or session.change or not limit.recovers:
@@ -207,6 +210,12 @@ def inspect_and_choose(
     )
 
 
+def _on_message(early: EarlyChecks, folder: RunFolder | None, message: dict[str, Any]) -> None:
+    if folder is not None and "processor" in message:
+        folder.write_bytes(PROCESSOR, base64.b64decode(message["processor"]))
+    early.on_message(message)
+
+
 def _checkpoint_bytes(facts: Facts) -> int:
     model_bytes = facts.model.param_bytes + facts.model.buffer_bytes
     return model_bytes + facts.optimizer.state_bytes
@@ -215,7 +224,9 @@ def _checkpoint_bytes(facts: Facts) -> int:
 def _disk_warnings(prepared: Prepared, folder: RunFolder) -> list[str]:
     """Warn unless the disk can hold the checkpoints that are kept, and one that is being written."""
     config = prepared.config
-    count = config.keep + bool(config.keep_best) + 1
+    saves = prepared.total_steps // (prepared.saving.every or prepared.total_steps) + 1
+    keep = saves if config.keep == KEEP_ALL else config.keep
+    count = keep + bool(config.keep_best) + 1
     stored = len(current_checkpoints(folder.checkpoints))
     # All checkpoints share the frozen parameters.
     frozen = sum(each.nbytes for each in prepared.facts.model.params if not each.trainable)
@@ -225,7 +236,7 @@ def _disk_warnings(prepared: Prepared, folder: RunFolder) -> list[str]:
         return []
     text = (
         f"The disk has {format_bytes(free)} free, but the checkpoints may need {format_bytes(needed)}. With --keep "
-        f"{config.keep}, there are up to {count} during a save. Free disk space, lower --keep, or choose "
+        f"{keep}, there are up to {count} during a save. Free disk space, lower --keep, or choose "
         "another --run-dir."
     )
     return [with_page(text, "runs")]

@@ -59,6 +59,7 @@ class BackgroundSaver(contextlib.ExitStack):
         self.folder = folder
         self.log = log
         self.failures = 0
+        self._writes_snapshots = prepared.saving.writes_snapshots
         self._verifier = Verifier(log.emit)
         self.snapshots: Snapshots | None = None
         self._copiers: list[Copier] = []
@@ -144,6 +145,8 @@ class BackgroundSaver(contextlib.ExitStack):
         snapshot = self.snapshots.newest if self.snapshots else None
         if snapshot is None or (snapshot.is_on_disk and not self._error and not self._required()):
             return False  # an overdue write starts with the next snapshot, instead of an interval later
+        if not (self._writes_snapshots or self._required() or self._error):
+            return False
         if snapshot.is_single or self._required():
             interval_s = 0.0  # the workers have chosen the time
         if self._error:

@@ -50,6 +50,11 @@ def has_own_count(task: Task) -> bool:
     return getattr(task.num_examples, "__func__", None) is not Task.num_examples
 
 
+def declares_count(task: Task) -> bool:
+    """Return True if ``num_examples`` states what the loss divides by."""
+    return has_own_count(task) and not getattr(task.num_examples, "is_estimate", False)
+
+
 def call_num_examples(task: Task, batch: Any) -> Any:
     """Return ``task.num_examples(batch)``, without waiting for the GPU if ``batch`` is the latest one."""
     kind = type(task)

@@ -27,7 +27,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cache, partial
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 import torch
@@ -44,6 +44,8 @@ from weft.engine.model.function_mode import FunctionMode
 from weft.engine.model.lazy_safetensors import FileTensor, lazy_safetensors
 from weft.user_code.patching import wrapped
 from weft.utils.tracebacks import is_library, one_line
+
+T = TypeVar("T")
 
 CPU = torch.device("cpu")
 META = torch.device("meta")
@@ -556,7 +558,7 @@ class DeferredInit(TorchDispatchMode):
         with suppress(Exception):
             self.materialize(each for each in gc.get_objects() if issubclass(type(each), Tensor))
 
-    def try_building(self, make: Callable[[], nn.Module]) -> nn.Module:
+    def try_building(self, make: Callable[[], T]) -> T:
         """Record ``make`` for the first time, and raise CannotDefer if it does what recording would miss."""
 
         def reject_save(*args: Any, **kwargs: Any) -> None:
@@ -598,6 +600,10 @@ class DeferredInit(TorchDispatchMode):
         """Return the recorded storages that some tensor still uses."""
         gc.collect()
         return [storage for storage in self._storages if torch._C._storage_Use_Count(storage._cdata) > 1]
+
+    def storages_of(self, models: Iterable[nn.Module]) -> set[int]:
+        """Return the keys of the recorded storages that the tensors of ``models`` use."""
+        return {self._key(tensor) for model in models for _, tensor in all_tensors(model) if self.is_deferred(tensor)}
 
     @contextmanager
     def forbidding_threads(self) -> Iterator[None]:
@@ -694,7 +700,7 @@ def why_not(make: Callable[[], nn.Module], model: nn.Module, definition: str = "
     return ""
 
 
-def build_model(make: Callable[[], nn.Module]) -> nn.Module:
+def build_model(make: Callable[[], T]) -> T:
     """Call ``make``. This frame separates the code that builds the model from the code that started the run."""
     return make()
 

@@ -16,6 +16,7 @@ import msgspec
 import torch
 from torch import Tensor, nn
 
+from weft.engine.model.helper_models import ModelWithHelpers
 from weft.internals.integrations import DIFFUSERS_EXPORT, HUGGING_FACE_EXPORT
 from weft.user_code.patching import overriding
 from weft.utils.manual_pages import with_page
@@ -45,15 +46,20 @@ class Pretrained(msgspec.Struct):
     adapters: dict[Name, Adapter] = {}
     base_prefix: str = ""  # the prefix of the model that the adapters modify
     why_base_needed: str = ""  # why the adapters cannot be applied to the original base model
+    is_standalone: bool = False  # whether the checkpoint's other tensors only serve its training
     error: str = ""  # why the model cannot be exported
 
 
 def huggingface_meta(model: nn.Module) -> dict[str, Any]:
     """Return the checkpoint metadata that describes ``model``. It is empty unless that has a Hugging Face model."""
     described = []
+    has_helpers = isinstance(model, ModelWithHelpers)
     for prefix, module in find_models(model):
+        if has_helpers and not prefix.startswith("model."):
+            continue
         try:
             described.append(describe(prefix, module))
+            described[-1].is_standalone = has_helpers and prefix == "model."
         except Exception as error:  # a model that cannot be exported must still train
             described.append(Pretrained(prefix, error=f"{type(error).__name__}: {error}"))
     return {META_KEY: msgspec.to_builtins(described)} if described else {}

@@ -26,8 +26,9 @@ def settings_of(config: Config, plan: Plan | None, record: RunRecord | None = No
     settled = plan.config if plan else {}
     if config.auto and settled:
         config = replace(config, pattern=settled["pattern"], pattern_options=settled["pattern_options"])
-    pattern = registry.build_without_import(config.pattern, config.pattern_options, stand_in={})
-    pattern_options = config.pattern_options if pattern is None else registry.options_of(pattern)
+    pattern_options = config.pattern_options
+    if config.pattern in registry.PATTERNS:  # a user's pattern is not imported here
+        pattern_options = registry.options_of(registry.build(config.pattern, registry.options_with_defaults(config)))
     settings = {
         "task": config.task.name,
         "task_options": given_options(config) | record.task_options,

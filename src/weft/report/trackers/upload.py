@@ -57,8 +57,10 @@ def open_run(tracker: str, folder: RunFolder, before: dict[str, str]) -> Tracked
     """Open the run in a tracker. ``before`` is the identity of the run to resume, or empty for a new one."""
     path = folder.path.resolve()
     group = path.parent.name if any(path.with_name(entry).exists() for entry in STUDY_ENTRIES) else ""
-    name = str(Path(group, path.name))
-    settings = settings_of(folder.config(), read_plan(folder), folder.origin().record)
+    config = folder.config()
+    own_name = config.task_settings.run_name if config.task_settings else ""
+    name = own_name if own_name and not group else str(Path(group, path.name))
+    settings = settings_of(config, read_plan(folder), folder.origin().record)
     if tracker == "mlflow":
         from weft.report.trackers.mlflow import MlflowRun
 

@@ -19,7 +19,8 @@ from weft.engine.side_effects import preserve_attributes
 from weft.errors import Incompatible
 from weft.job.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
 from weft.job.equivalence_result import Equivalence, StepComparison
-from weft.runtime.equivalence.recorded_steps import Record, load_in_full_precision, load_record
+from weft.job.task_defaults import task_for
+from weft.runtime.equivalence.recorded_steps import Record, in_full_precision, load_record
 from weft.runtime.equivalence.reference_loop import ReferenceLoop, squared_norm
 
 BLOCK = 1 << 20  # the elements that are compared at a time
@@ -41,7 +42,7 @@ def compare_steps(request: EquivalenceRequest) -> Equivalence:
     Once the gradients agree, the reference updates its parameters with the values of the workers' gradients. AdamW
     would otherwise amplify the rounding errors of gradients near 0.
     """
-    reference = ReferenceLoop(request, load_in_full_precision(request.config.task))
+    reference = ReferenceLoop(request, in_full_precision(task_for(request.config)))
     folder = Path(request.folder)
     tolerance = request.initial_tolerance
     by_shares = agrees_by_shares = False

@@ -18,13 +18,11 @@ import torch
 from torch import Tensor, nn
 
 from weft.clusters.base import ProcessHandle
-from weft.config import TaskRef
 from weft.engine.model.precision import full_precision, use_full_precision
 from weft.engine.step.exchange import Exchange
 from weft.engine.training.replica import Replica
 from weft.engine.update import Dense, Update
 from weft.job.equivalence_plan import GRADIENTS, PARAMETERS, EquivalenceRequest
-from weft.job.task_loading import load_task
 from weft.runtime.first_steps import first_steps, groups_of_rank, open_links
 from weft.task import Task
 
@@ -44,9 +42,8 @@ class Record(msgspec.Struct, frozen=True):
                 yield name, torch.from_numpy(np.load(file))
 
 
-def load_in_full_precision(ref: TaskRef) -> Task:
-    """Load a task whose loss turns reduced precision off again, in case its module or ``model()`` has turned it on."""
-    task = load_task(ref)
+def in_full_precision(task: Task) -> Task:
+    """Make the loss turn reduced precision off again, in case the task's module or ``model()`` has turned it on."""
     loss_of = task.loss
 
     def loss(model: nn.Module, batch: Any) -> Tensor:
@@ -73,7 +70,7 @@ def take_steps(handle: ProcessHandle) -> None:
             request.facts,
             request.total_steps,
             recorder.save_gradients,
-            load_in_full_precision,
+            in_full_precision,
         ) as points,
     ):
         for _ in islice(points, request.steps):

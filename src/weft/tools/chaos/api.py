@@ -58,7 +58,7 @@ def chaos(
     steps: int | None = None,
     epochs: float | None = None,
     batch: int | None = None,
-    seed: int = 0,
+    seed: int | None = None,
     dtype: str = "auto",
     device: str = "auto",
     partition: str = "shuffle",
@@ -68,9 +68,9 @@ def chaos(
     link: str = "auto",
     collective: str = "auto",
     save_every: int | Literal["auto"] | None = None,
-    eval_every: int = 0,
-    keep_best: str = "",
-    stop_early: str = "",
+    eval_every: int | None = None,
+    keep_best: str | None = None,
+    stop_early: str | None = None,
     min_workers: int = 1,
     accept_lost_state: bool = False,
     run_dir: str | Path | None = None,
@@ -111,7 +111,7 @@ def chaos(
     if is_script(task, args):
         spec = script_spec([str(task), *map(str, args or ())], pattern, pattern_options, task_options, settings)
         name = new_name(check_script(spec), "")
-        return disturb_script(spec, kinds, count, seed, new_folder(run_dir, name), on_progress)
+        return disturb_script(spec, kinds, count, seed or 0, new_folder(run_dir, name), on_progress)
     if "host" in kinds and not hosts:
         raise ConfigError("The fault 'host' kills the agent of another host, but this run has none. Add --hosts.")
     if pattern == registry.AUTO:  # the twins could choose different layouts
@@ -123,7 +123,7 @@ def chaos(
     )
     _check_recovers(config, kinds)
     folder = new_folder(run_dir, new_name(config, ""))
-    return _disturb_task(config, kinds, count, seed, folder, on_progress)
+    return _disturb_task(config, kinds, count, seed or 0, folder, on_progress)
 
 
 def _parse_faults(faults: str | Sequence[str]) -> list[str]:

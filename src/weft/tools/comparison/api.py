@@ -57,7 +57,7 @@ def compare(
     steps: int | None = None,
     epochs: float | None = None,
     batch: int | None = None,
-    seed: int = 0,
+    seed: int | None = None,
     dtype: str = "auto",
     device: str = "auto",
     partition: str = "shuffle",

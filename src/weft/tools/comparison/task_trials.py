@@ -89,7 +89,12 @@ class TaskTrials(Trials):
     def _arguments(self, entry: Entry, **more: Any) -> tuple[dict[str, Any], dict[str, Any]]:
         """Return the pattern options and the settings of the entry's runs."""
         settings = self.common | ({"steps": self.steps[entry.text]} if entry.text in self.steps else {}) | more
-        return ({}, settings | entry.options | {"workers": 1}) if entry.text == BASELINE else (entry.options, settings)
+        if entry.text != BASELINE:
+            return entry.options, settings
+        for each in self.prepared.values():  # a trainer's batch grows with the workers
+            if each.config.task_settings and not each.pattern.workload.forms_own_batches:
+                settings.setdefault("batch", each.config.batch)
+        return {}, settings | entry.options | {"workers": 1}
 
     def is_exact(self, entry: Entry) -> bool:
         run = self.prepared.get(entry.text)

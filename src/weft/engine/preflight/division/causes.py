@@ -9,7 +9,7 @@ from typing import Any
 import numpy as np
 
 from weft.engine.feed.batches import has_rows
-from weft.engine.feed.host_counts import has_own_count
+from weft.engine.feed.host_counts import declares_count
 from weft.engine.model.batch_placement import tensors_in
 from weft.engine.preflight.division.consequences import averaged_parts, dependence
 from weft.engine.preflight.division.examples import Division
@@ -183,7 +183,7 @@ def weight_ratio(one: float, other: float, mean: float) -> float:
 def summed(trial: TriedTask) -> Failed:
     """Describe a summed loss for a run that averages the parts, as one with ``num_examples`` or privacy does."""
     remedy = "Return a mean (reduction='mean'), and adjust the learning rate."
-    if has_own_count(trial.task) and not trial.is_private:
+    if declares_count(trial.task) and not trial.is_private:
         remedy = "Divide it by the count that num_examples returns, or remove num_examples to train the sum."
     return Failed(
         f"{trial.name}.loss is a sum over the examples, but Weft averages it over the {averaged_parts(trial)}. "
@@ -194,7 +194,7 @@ def summed(trial: TriedTask) -> Failed:
 
 def other_weights(trial: TriedTask, division: Division, found: Comparison, share: float) -> Failed:
     declared = found.first.weight / (found.first.weight + found.second.weight)
-    if has_own_count(trial.task):
+    if declares_count(trial.task):
         return Failed(
             f"{trial.name}.num_examples does not count what the loss divides by. {len(division.first)} of a batch's "
             f"{len(division.whole)} examples make up {share:.1%} of the loss's weight, but {declared:.1%} of that "

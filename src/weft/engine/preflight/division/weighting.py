@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import NamedTuple
 
-from weft.engine.feed.host_counts import has_own_count
+from weft.engine.feed.host_counts import declares_count
 from weft.engine.preflight.division.causes import nearly_summed
 from weft.engine.preflight.outcome import Cause, Failed, Outcome, shows_comparison
 from weft.engine.preflight.tried_task import TriedTask
@@ -34,7 +34,7 @@ def find_weighting(trial: TriedTask, check: Callable[[LossWeighting], Checked]) 
     A cross-entropy's denominator comes first even if the sample ignores no label, because a later batch may do so.
     A guess comes last.
     """
-    if has_own_count(trial.task) or trial.is_private:
+    if declares_count(trial.task) or trial.is_private:
         return check(BY_EXAMPLES)
     if trial.config.reduction == "sum":
         checked = check(SUMMED)
@@ -88,7 +88,7 @@ def follows_mean(values: Iterable[tuple[float, float]]) -> bool:
 
 def check_reduction(trial: TriedTask) -> None:
     """Raise Incompatible if ``--reduction sum`` cannot apply."""
-    if trial.config.reduction == "sum" and (has_own_count(trial.task) or trial.is_private):
+    if trial.config.reduction == "sum" and (declares_count(trial.task) or trial.is_private):
         why = "a private run" if trial.is_private else "a task with num_examples"
         raise Incompatible(
             f"--reduction sum is not supported, because {why} must have a mean loss. Remove that option."

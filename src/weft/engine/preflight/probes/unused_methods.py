@@ -49,5 +49,6 @@ def unused_method_notes(task: Task, pattern: Pattern, has_validation: bool) -> I
     name = type(task).__name__
     if has_picture(task) and pattern.capabilities.splits_model:
         yield f"{name}.picture is not called, because no worker has the full model. Call it on result.model()."
-    if not has_validation and "evaluate" in own_members(task):
+    evaluate = own_members(task).get("evaluate")
+    if not has_validation and evaluate and not getattr(evaluate, "__module__", "").startswith("weft.trainer."):
         yield f"{name}.evaluate is not called, because the task has no validation set."
