@@ -14,6 +14,13 @@ from weft.job.task_loading import load_class
 from weft.job.task_source import task_names
 
 METHODS = "\n".join(f"    def {name}(self, *given): ..." for name in ("model", "data", "loss", "optimizer"))
+HELPERS = """
+import transformers, trl, weft
+class Weighted(transformers.Trainer):
+    def compute_loss(self, model, inputs, **options): ...
+class Tuned(trl.experimental.NewTrainer):
+    def loss(self, outputs): ...
+"""
 
 
 def a_task(head: str) -> str:
@@ -39,6 +46,11 @@ def a_task(head: str) -> str:
         ("from typing import Generic\nimport weft\n" + a_task("class Mine(weft.Task, Generic[T])"), ["Mine"]),
         ("import torch\nclass Net(torch.nn.Module):\n    def forward(self, x): ...", []),
         ("def make():\n    import weft\n    class Inner(weft.Task): ...", []),
+        ("import weft\nclass Chat(weft.TrainerTask):\n    def trainer(self): ...", ["Chat"]),
+        ("from weft import TrainerTask as T\nclass Base(T): ...\nclass Chat(Base):\n    trainer = make", ["Chat"]),
+        ("import weft\nclass Half(weft.TrainerTask): ...", ["Half"]),
+        (HELPERS + "class Chat(weft.TrainerTask):\n    def trainer(self): ...", ["Chat"]),
+        (HELPERS, []),
         ("class Loop(Loop): ...", []),
         ("", []),
     ],

@@ -9,6 +9,7 @@ from typing import Any
 from weft.config import TaskRef
 from weft.errors import TaskError, UnknownName
 from weft.job.task_source import REQUIRED, source_of, task_names
+from weft.job.trainer_hint import trainer_hint
 from weft.settings.options import CommandLineOptions, construct, convert, defaults_of
 from weft.storage.secrets_file import require_secrets
 from weft.task import Task
@@ -98,6 +99,11 @@ def find_class(task: str) -> str:
         raise TaskError(f"Cannot read {place!r}: {error.strerror}.") from error
     if not names and not place.endswith(".py"):  # the name matches an unrelated module
         return ""
+    if not names and (hint := trainer_hint(place, "--workers", 2)):
+        raise TaskError(
+            f"{place!r} is a Trainer script, and defines no task. It runs unmodified with "
+            f"`{weft_command('launch', place)}`, but only under some patterns. {hint}"
+        )
     if not names:
         raise TaskError(
             f"{place!r} defines no task. Add a subclass of weft.Task, such as class Mine(weft.Task). If it is a "

@@ -1,4 +1,4 @@
-"""Discovery of the task classes in a Python file.
+"""Discovery of the task classes in a Python file, and of the trainer in a script.
 
 The file is parsed rather than imported, because importing it would load torch into the launcher.
 """
@@ -17,6 +17,8 @@ from weft.utils.ast_parsing import thread_safe_parsing
 REQUIRED = ("model", "data", "loss", "optimizer")
 SHIPPED = "weft.tasks."
 ABSTRACT = ("weft.Task", "weft.task.Task", "ABC", "Generic", "Protocol", "object")  # bases without the required methods
+TRAINER_TASKS = ("weft.TrainerTask", "weft.trainer.task.TrainerTask")  # these require only the method ``trainer``
+TRAINER_LIBRARIES = ("transformers.", "trl.")
 
 
 def task_names(source: str | bytes, file: str = "") -> list[str]:
@@ -41,7 +43,8 @@ def task_names(source: str | bytes, file: str = "") -> list[str]:
         if _inherits_task(outside, methods) or methods.issuperset(REQUIRED):
             tasks.append(name)
             # an external base may define all required methods
-            has_concrete_base = any(not each.endswith(ABSTRACT) for each in outside)
+            abstract = ABSTRACT if "trainer" in methods else ABSTRACT + TRAINER_TASKS
+            has_concrete_base = any(not each.endswith(abstract) for each in outside)
             if not name.startswith("_") and (has_concrete_base or methods.issuperset(REQUIRED)):
                 complete.append(name)
         elif any("." in each and not is_unrelated_base(each) and module.find(each) is None for each in outside):
@@ -54,6 +57,25 @@ def _inherits_task(external_bases: list[str], methods: set[str]) -> bool:
     if any(base.endswith("Task") or base.startswith(SHIPPED) for base in external_bases):
         return True
     return bool(methods.intersection(REQUIRED)) and any(not is_unrelated_base(base) for base in external_bases)
+
+
+def runs_trainer(source: str | bytes, file: str = "") -> bool:
+    """Return True if ``source`` trains with a Hugging Face ``Trainer``, a TRL trainer, or a subclass of either.
+
+    A script that calls ``weft.attach`` does not count, because it has its own loop. Raises like ``task_names``.
+    """
+    module = _Module(source, file)
+    nodes = list(ast.walk(module.tree))
+    calls = {ast.unparse(each.func) for each in nodes if isinstance(each, ast.Call)}
+    if not any(call.endswith(".train") for call in calls) or "weft.attach" in map(module.origin, calls):
+        return False
+    bases = {base for each in nodes if isinstance(each, ast.ClassDef) for base in _bases(each)}
+    candidates = (name for name in calls | bases if module.origin(name).endswith("Trainer"))
+    return any(
+        isinstance(each, str) and each.startswith(TRAINER_LIBRARIES)
+        for name in candidates
+        for each in _ancestors(name, module)
+    )
 
 
 def source_of(module: str, folders: Sequence[str] | None = None) -> Path | None:
@@ -78,10 +100,10 @@ class _Module:
 
     def __init__(self, source: str | bytes, file: str) -> None:
         with thread_safe_parsing():
-            tree = ast.parse(source, file)
+            self.tree = ast.parse(source, file)
         self.folder = Path(file).resolve().parent if file else None
-        self.classes = {each.name: each for each in _classes(tree.body)}
-        imported = list(_imported(tree))
+        self.classes = {each.name: each for each in _classes(self.tree.body)}
+        imported = list(_imported(self.tree))
         self.origins = dict(imported)
         self.stars = [origin.removesuffix("*") for name, origin in imported if name == "*"]
 
@@ -182,4 +204,4 @@ def _ancestors(
 
 def is_unrelated_base(base: str) -> bool:
     """Return True if ``base`` is known not to provide the task methods, such as ``nn.Module`` or ``ABC``."""
-    return base.startswith("torch.") or base.endswith(("Module", *ABSTRACT))
+    return base.startswith(("torch.", *TRAINER_LIBRARIES)) or base.endswith(("Module", *ABSTRACT))

@@ -40,6 +40,7 @@ SUPPORTED_OPTIONS = {
 }
 #: Those that an unmodified script cannot use.
 NEED_ATTACH = ("sharded",)
+UNMODIFIED = [name for name in SUPPORTED_OPTIONS if name not in NEED_ATTACH]
 #: Why each of the other patterns requires a Task.
 NEED_A_TASK = {
     "ps": "it assigns the batches itself (Task.data), and its servers run the optimizer (Task.optimizer)",

@@ -18,13 +18,14 @@ from weft.clusters.launchers import JOB_ID, MARK, batch_job
 from weft.config import Config
 from weft.errors import ConfigError, Incompatible, reject_urls
 from weft.job import validation
+from weft.job.trainer_hint import check_trainer_script
 from weft.report.trackers import check_trackers
 from weft.resilience.checkpoint import list_checkpoints
 from weft.scripts.launch.console import ScriptConsole, own_streams
 from weft.scripts.launch.equivalence_check import check_equivalence
 from weft.scripts.launch.supervisor import OutputSinks, open_session, supervise_script
 from weft.scripts.metrics import parse_metric
-from weft.scripts.request import PATTERN, has_settings, make_config, open_folder, request_from_environment
+from weft.scripts.request import PATTERN, UNMODIFIED, has_settings, make_config, open_folder, request_from_environment
 from weft.scripts.script_log import ScriptLog
 from weft.scripts.spec import NEEDS_A_FRAMEWORK, NEEDS_THE_HOOK, ScriptSpec, say
 from weft.storage.run_folder import RESULT
@@ -53,6 +54,7 @@ def check_script(spec: ScriptSpec, hosts: str = "") -> Config:
         raise Incompatible("--ignore-changed-files applies only to --recover. Add that, or remove it.")
     for text in spec.metrics:
         parse_metric(text)
+    check_trainer_script(spec.command[0], spec.request.pattern, spec.workers, UNMODIFIED)
     config = make_config(spec.request, spec.command, spec.workers)
     if spec.keeps_ddp_reducer and has_settings(config):
         raise Incompatible(NEEDS_THE_HOOK)
