@@ -9,6 +9,7 @@ import torch
 import torch.nn.functional as F
 from tests.gallery.harness import (
     EXAMPLES,
+    STEPS,
     check_auto,
     check_kill,
     check_plain_loop,
@@ -28,6 +29,7 @@ pytestmark = pytest.mark.full
 INSTRUCTIONS = "fine_tune.py:InstructionTune"
 SECOND_PATTERNS = {
     INSTRUCTIONS: "pipeline",
+    "chat.py": "pipeline",
     "recommender.py": "ps",
     "graphs.py": "localsgd",
 }
@@ -48,10 +50,11 @@ class Seeded(GRPO):
 
 @pytest.fixture(scope="module", autouse=True)
 def place(tmp_path_factory):
-    libraries = ["peft", "jiwer", "soundfile", "scipy.signal", "torch_geometric"]
+    libraries = ["peft", "jiwer", "soundfile", "scipy.signal", "torch_geometric", "trl.trainer.sft_trainer"]
     models = [f"transformers.models.{name}.modeling_{name}" for name in ("bert", "llama", "whisper")]
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("HF_HUB_OFFLINE", "1")
+        patch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")
         for library in libraries:
             pytest.importorskip(library)
         patch.chdir(tmp_path_factory.mktemp("gallery"))
@@ -61,11 +64,30 @@ def place(tmp_path_factory):
 
 
 @pytest.mark.multiprocess
-@pytest.mark.parametrize("name", [name for name in OPTIONS if name != "grpo.py"])
+@pytest.mark.parametrize("name", [name for name in OPTIONS if name not in ("chat.py", "grpo.py")])
 def test_example_equals_a_plain_loop_and_survives_a_kill(name, tmp_path):
     tolerance = 1e-6 if OPTIONS[name].get("model") == "llama" else 1e-8  # Llama computes its norms in float32
     truth = check_plain_loop(name, tmp_path, OPTIONS[name], tolerance=tolerance)
     check_kill(name, tmp_path, OPTIONS[name], truth=truth, dtype="float64")
+
+
+@pytest.mark.multiprocess
+def test_chat_equals_its_trainer_and_survives_a_kill(tmp_path):
+    import transformers
+    import trl
+
+    batch = 44  # the whole training set, so that the order of the examples has no effect
+    whole = {"per_device_train_batch_size": batch, "per_device_eval_batch_size": batch, "max_steps": STEPS}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(trl, "SFTConfig", lambda config=trl.SFTConfig, **given: config(**given | whole, use_cpu=True))
+        transformers.set_seed(42)
+        trainer = load_task(make_task_ref(str(EXAMPLES / "chat.py"), OPTIONS["chat.py"])).trainer()
+    untrained = trainer.evaluate()["eval_loss"]
+    trainer.train()
+    expected = trainer.evaluate()["eval_loss"]
+
+    result = check_kill("chat.py", tmp_path, OPTIONS["chat.py"], batch=batch)
+    assert abs(result.loss - expected) < 0.01 * abs(untrained - expected)
 
 
 @pytest.mark.multiprocess

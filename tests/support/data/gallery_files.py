@@ -15,6 +15,7 @@ OPTIONS = {
     "speech.py": {"model": "whisper", "data": "recordings", "lr": 1e-3},
     "embeddings.py": {"model": "bert", "data": "pairs.csv"},
     "fine_tune.py:InstructionTune": {"model": "llama", "data": "instructions.jsonl"},
+    "chat.py": {"model": "llama", "data": "instructions.jsonl"},
     "dpo.py": {"model": "llama", "data": "preferences.jsonl", "lr": 1e-3},
     "grpo.py": {"model": "llama", "data": "questions.csv", "lr": 1e-3, "group_size": 3, "max_completion_tokens": 3},
     "recommender.py": {"data": "ratings.csv"},
