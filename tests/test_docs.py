@@ -89,6 +89,8 @@ def blocks() -> Iterator[Block]:
         if page.name == "sites.md":  # its commands depend on each other, so they run as one script
             continue
         for indent, kind, text in BLOCK.findall(page.read_text()):
+            if page.name == "README.md" and "instruct.py" in text:  # test_promises.py runs it, with a tiny model
+                continue
             yield Block(page.name, kind, textwrap.dedent(text) if indent else text)
 
 

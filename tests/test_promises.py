@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 from tests.support.command_line import weft_command
+from tests.support.data.gallery_files import save_llama, write_lines
 from tests.support.probed_runs import ProbedProcess, probed_run
 
+from weft import history, warm
 from weft.patterns.registry import PATTERNS
 
 
@@ -33,6 +35,30 @@ def test_three_workers_equal_one_worker(tmp_path: Path) -> None:
     assert "run folder" in other
     found = json.loads(weft("diff", str(tmp_path / "3"), str(tmp_path / "other"), "--json"))
     assert found["relative_to_norm"] > 1e-3, "weft diff must detect a different seed"
+
+
+@pytest.mark.multiprocess
+@pytest.mark.ci
+def test_the_trainer_example_trains_sharded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    readme = (Path(__file__).parents[1] / "README.md").read_text()
+    (code,) = re.findall(r"```python\n(# instruct\.py\n.*?)```", readme, re.DOTALL)
+    (command,) = re.findall(r"^\$ weft (run instruct\.py.*)", readme, re.MULTILINE)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+    monkeypatch.setenv("HF_HUB_DISABLE_TELEMETRY", "1")
+    monkeypatch.setenv("HF_DATASETS_CACHE", str(tmp_path / "cache"))
+    pytest.importorskip("trl")
+    Path("instruct.py").write_text(code)
+    save_llama("HuggingFaceTB/SmolLM2-135M-Instruct")  # a folder takes precedence over the hub
+    messages = [{"role": "user", "content": "a b"}, {"role": "assistant", "content": "c d"}]
+    write_lines("chats.jsonl", [json.dumps({"messages": messages})] * 16)
+
+    with warm(["trl.trainer.sft_trainer", "transformers.models.llama.modeling_llama"]):
+        weft(*command.split(), "--run-dir", "run")
+    config = json.loads(Path("run/config.json").read_text())
+    assert (config["pattern"], config["batch"], config["epochs"]) == ("sharded", 16, 3)  # the trainer's defaults
+    losses = [row["train_loss"] for row in history("run")]
+    assert losses[0] > losses[1] > losses[2]
 
 
 def test_pattern_stability_labels() -> None:
