@@ -47,7 +47,8 @@ nav:
       - Choosing a pattern: choosing.md
       - Letting Weft choose: auto.md
       - Features by pattern: features.md
-      - From Lightning or Trainer: migrating.md
+      - From Trainer or TRL: trainer.md
+      - From Lightning: migrating.md
       - Weft and its alternatives: alternatives.md
       - Troubleshooting: troubleshooting.md
   - Everyday work:

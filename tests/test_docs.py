@@ -84,6 +84,8 @@ def blocks() -> Iterator[Block]:
             continue
         if page.name == "fine_tuning.md":  # test_fine_tuning_guide.py runs it
             continue
+        if page.name == "trainer.md":  # trainer/test_commands.py runs it
+            continue
         if page.name == "trained_model.md":  # finished_run/test_task_state.py runs it
             continue
         if page.name == "sites.md":  # its commands depend on each other, so they run as one script

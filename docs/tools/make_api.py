@@ -26,8 +26,8 @@ This page lists Weft's public names with their docstrings, which `help(weft.run)
 [Python and notebooks](python.md) is the introduction."""
 #: The names in each section, relative to ``weft``. A name that ends in ".*" is shown with its members.
 SECTIONS = {
-    "Tasks and data": "Task.* Defaults.* task_support.progress.Progress.* gather PerExample PerEpoch Shared "
-    "data.Shards data.Schema.* data.Column",
+    "Tasks and data": "Task.* TrainerTask TrainerTask.trainer Defaults.* task_support.progress.Progress.* gather "
+    "PerExample PerEpoch Shared data.Shards data.Schema.* data.Column",
     "Training": "run resume explain export task_state history compare tune chaos join warm Observer.*",
     "Results": "RunResult.* tools.comparison.results.Comparison.* tools.tuning.results.Study.* "
     "tools.chaos.results.ChaosResult.* finished_run.model_export.Exported.* plan.HardwarePlan.* plan.LayoutEstimate.*",

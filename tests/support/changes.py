@@ -24,6 +24,7 @@ WHOLE_RUNS = {
     "laws/parameter_server": ["patterns/parameter_server"],
     "laws/pretrained": ["engine/model"],
     "laws/resume": ["resilience/checkpoint", "engine/attributes", "engine/state"],
+    "trainer": ["job/task_defaults.py", "internals/trainer.py"],
 }
 
 

@@ -174,8 +174,8 @@ def train_alone(task, batch=8, **arguments):
 
 def update_error(weights, trainer):
     """Return the distance of ``weights`` from the trainer's, relative to the distance that its training has covered."""
-    prefix = "model." if any(name.startswith("ref_model.") for name in weights) else ""
     trained = dict(trainer.model.named_parameters())
+    prefix = "" if trained.keys() <= weights.keys() else "model."  # next to a reference model or a teacher
 
     def norm(others):
         return torch.cat([(others(name) - p).flatten() for name, p in trained.items()]).norm().item()

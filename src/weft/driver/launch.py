@@ -106,7 +106,8 @@ def start(
             return train(dataclasses.replace(job, config=msgspec.structs.replace(config, unset=unset)), interrupts)
         except EarlyChoices as chosen:
             tracked = msgspec.structs.replace(config, track=chosen.track)
-            return train(dataclasses.replace(job, config=tracked, root=Path(chosen.folder or job.root)), interrupts)
+            job = dataclasses.replace(job, config=tracked, root=Path(chosen.folder or job.root))
+        return train(job, interrupts)
 
     def train(job: RepeatedCommand, interrupts: Interrupts) -> RunResult:
         finder = RunFinder(job, session, observer)

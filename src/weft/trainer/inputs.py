@@ -10,6 +10,7 @@ from typing import Any
 
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
+from weft.data.shards import Shards
 from weft.errors import Incompatible
 from weft.trainer.support import LAUNCH
 from weft.user_code.patching import assigning
@@ -56,7 +57,7 @@ class Inputs:
     def sampler(self, batch: int) -> Any:
         """Return the sampler for global batches of ``batch`` examples, or None if Weft's own shuffling is the same."""
         loader = self.loader
-        if isinstance(loader.dataset, IterableDataset):
+        if isinstance(loader.dataset, IterableDataset | Shards):
             return None
         if loader.batch_size is None:
             return JoinedBatches(loader.batch_sampler, ceil_div(batch, self.micro_batch))

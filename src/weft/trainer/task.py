@@ -95,7 +95,13 @@ class TrainerTask(Task):
 
     def train_sampler(self, dataset: Any) -> Any:
         inputs = inputs_of(self)
-        return inputs.sampler(self._config.batch if self._config else inputs.micro_batch)
+        sampler = inputs.sampler(self._config.batch if self._config else inputs.micro_batch)
+        if sampler is not None and type(self).data is not TrainerTask.data:
+            raise Incompatible(
+                f"{type(self).__name__} overrides data, but the trainer's arguments ask for a sampler of its own "
+                "train_dataset. Pass the data to the trainer, or override train_sampler too."
+            )
+        return sampler
 
     def collate(self, examples: list[Any]) -> Any:
         return dict(self._collator(examples))
@@ -153,12 +159,13 @@ class TrainerTask(Task):
 
     @cached_property
     def metric_goals(self) -> dict[str, Any]:  # type: ignore[override]
-        return dict([monitored_metric(self._inputs)]) if self._inputs and self.schedule_metric else {}
+        inputs = inputs_of(self)
+        return dict([monitored_metric(inputs)]) if inputs.args.metric_for_best_model else {}
 
     @cached_property
     def schedule_metric(self) -> str:  # type: ignore[override]
         inputs = inputs_of(self)
-        return monitored_metric(inputs)[0] if inputs.args.metric_for_best_model else ""
+        return monitored_metric(inputs)[0] if inputs.args.lr_scheduler_type == "reduce_lr_on_plateau" else ""
 
     def _builder_for_run(self) -> building.TrainerBuilder:
         """Return the builder with the run's seed. What was built with another one is discarded."""

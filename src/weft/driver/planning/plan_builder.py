@@ -10,7 +10,7 @@ import msgspec
 from weft import cost
 from weft.clusters.base import LinkSpec, all_reduce_bytes_fn
 from weft.comm.link import WORLD
-from weft.config import Config
+from weft.config import TASK_SAMPLER, Config
 from weft.driver.planning.advice import advise
 from weft.driver.planning.alternatives import alternatives
 from weft.driver.planning.memory import describe_logits, memory_of
@@ -62,10 +62,8 @@ def make_plan(
         choices["speeds"] = speeds
     if config.loaders or facts.loading.why_in_worker:
         choices["loaders"] = describe_loaders(config, facts.loading)
-    if facts.features:
-        choices["hooks"] = ", ".join(facts.features)
-    if config.task_settings:
-        choices["trainer"] = describe_task_settings(config)
+    if hooks := [name for name in facts.features if name != TASK_SAMPLER or config.sampling]:
+        choices["hooks"] = ", ".join(hooks)
     if config.max_workers:
         choices["workers"] = describe_worker_limits(config)
     checkpoints = saving.describe(total_steps, config.keep)
@@ -101,6 +99,7 @@ def make_plan(
         learning_rate=facts.task.learning_rate,
         choices=choices | pattern.resolver.choices(facts, config, transport),
         notes=[
+            *([describe_task_settings(config)] if config.task_settings else []),
             *pattern.notes(facts, config),
             *([facts.findings.unsaved] if facts.findings.unsaved else []),
             *([about_logits] if about_logits else []),
@@ -118,9 +117,12 @@ def describe_task_settings(config: Config) -> str:
     options = dict(each for each in step_options_in(options_with_defaults(config)).items() if each not in own)
     options.pop(ISLAND, None)
     names = [name for name in ("seed", "eval_every", "eval_batch") if config.is_from_task(name)]
-    text = format_arguments({**{name: getattr(config, name) for name in names}, "pattern_options": options})
-    unapplied = " or ".join(unapplied_step_options(config))
-    return f"a global batch of {config.batch}; {text}" + (f"; this pattern has no {unapplied}" if unapplied else "")
+    text = f"The global batch has {config.batch:,} examples."
+    if flags := format_arguments({**{name: getattr(config, name) for name in names}, "pattern_options": options}):
+        text += f" The trainer's arguments set {flags}."
+    if unapplied := unapplied_step_options(config):
+        text += f" They also ask for {' and '.join(unapplied)}, which this pattern does not have."
+    return text
 
 
 def describe_speeds(speeds: Sequence[float]) -> str:
