@@ -102,6 +102,8 @@ def test_a_resume_keeps_the_batch_and_the_options():
     config = completed(Script("classification"))
     alone = effective(resized_config(config, 1))
     assert (alone["batch"], alone["accumulate"]) == (8, 4)
+    mesh = completed(Script("classification"), "mesh", {"data": 2, "pipeline": 2}, workers=4)
+    assert effective(resized_config(mesh, 2))["microbatches"] == 8
     moved, _ = resumed_config(
         config, "local", Script("classification", max_grad_norm=9.0), "sharded", {}, {"workers": 4}
     )

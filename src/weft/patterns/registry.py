@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 from weft.config import Config, is_reference
@@ -73,14 +74,9 @@ def options_with_defaults(config: Config) -> Mapping[str, Any]:
     given = {*own, *(name for holder in pattern.nests for name in _given_options(own.get(holder, {})))}
     given -= {*config.defaulted} - {*config.fitted}  # an instance has a value for every option
     defaults = dict(settings.step_options)
-
-    # Keep the size of the task's micro-batches, whatever the layout. A pipeline may choose smaller ones.
-    workload = pattern.workload
-    local_batch = config.batch // workload.num_local_batches(config.workers)
-    count = ceil_div(local_batch, settings.micro_batch)
-    stages = workload.num_stages(config.workers)
-    if count > stages and given.isdisjoint(DIVIDING_OPTIONS):
-        defaults["microbatches" if stages > 1 else "accumulate"] = count
+    if given.isdisjoint(DIVIDING_OPTIONS):
+        with suppress(ConfigError):  # the layout does not suit the workers, which validation reports
+            defaults |= _division(pattern, config, settings.micro_batch)
 
     cls = type(pattern)
     options = dict(own)
@@ -88,6 +84,14 @@ def options_with_defaults(config: Config) -> Mapping[str, Any]:
     for name, value in stored_options(cls, applied).items():
         options[name] = _given_options(own.get(name, {})) | value if name in cls.nests else value
     return options
+
+
+def _division(pattern: Pattern, config: Config, micro_batch: int) -> dict[str, int]:
+    """Return the option that gives micro-batches of at most this size. A pipeline may choose smaller ones itself."""
+    local_batch = config.batch // pattern.workload.num_local_batches(config.workers)
+    count = ceil_div(local_batch, micro_batch)
+    stages = pattern.workload.num_stages(config.workers)
+    return {"microbatches" if stages > 1 else "accumulate": count} if count > stages else {}
 
 
 def unapplied_step_options(config: Config) -> list[str]:

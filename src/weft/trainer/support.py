@@ -23,7 +23,7 @@ DELEGATED = """
     learning_rate lr_scheduler_type lr_scheduler_kwargs warmup_steps optim optim_args weight_decay adam_beta1 adam_beta2
     adam_epsilon optim_target_modules label_smoothing_factor neftune_noise_alpha tf32 full_determinism use_cache
     data_seed dataloader_drop_last remove_unused_columns label_names train_sampling_strategy length_column_name
-    prediction_loss_only include_for_metrics log_level
+    prediction_loss_only include_for_metrics log_level warmup_ratio
 """.split()
 #: Those that steer only work which Weft does in its own way, or that ``Trainer.train`` ignores too.
 IRRELEVANT = """
@@ -35,7 +35,7 @@ IRRELEVANT = """
     ddp_broadcast_buffers ddp_static_graph ddp_backend ddp_timeout local_rank save_only_model save_on_each_node
     enable_jit_checkpoint ignore_data_skip restore_callback_states_from_checkpoint do_train do_eval do_predict hub_token
     hub_private_repo hub_model_id hub_strategy hub_always_push hub_revision project trackio_space_id trackio_bucket_id
-    trackio_static_space_id liger_kernel_config fsdp_config
+    trackio_static_space_id liger_kernel_config fsdp_config logging_dir
 """.split()
 OWN_SPLIT = "Weft splits the model itself. Remove it, and choose a pattern such as --pattern sharded"
 OWN_RECOMPUTE = "Weft recomputes activations itself. Remove it, and use -o recompute=true or -o recompute=0.5"
