@@ -133,6 +133,7 @@ def test_a_script_trains_as_it_would_alone(name, tmp_path):
     trainer.args.dataloader_drop_last = False  # Weft always evaluates the whole set
     assert result.loss == pytest.approx(trainer.evaluate()["eval_loss"], rel=1e-4)
     if name == "reads its position":
+        assert "strength" not in result.metrics
         assert result.history()[3]["train_strength"] == pytest.approx(3 / 6 + 3 / 5)
 
 

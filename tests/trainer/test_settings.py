@@ -15,6 +15,7 @@ from weft.config import KEEP_ALL
 from weft.driver.request import make_config
 from weft.driver.resume_request import resized_config, resumed_config
 from weft.errors import Incompatible, TaskError
+from weft.job.layouts import Layout, in_layout, layout_flags
 from weft.job.task_defaults import apply_task_defaults, task_for
 from weft.patterns.registry import pattern_of
 from weft.trainer import support
@@ -118,6 +119,12 @@ def test_the_seed_chooses_the_initial_weights_and_the_adapter():
 
     assert all(map(torch.equal, weights(None), weights(42)))
     assert not any(map(torch.equal, weights(1), weights(2)))
+
+
+def test_the_flags_of_a_layout_with_idle_hosts_keep_the_batch():
+    config = completed(Script("classification"), "auto", workers=4)
+    on_one_host = in_layout(config, Layout("one host", "allreduce", 2, idle=(1,)), hosts=[2, 2])
+    assert layout_flags(on_one_host) == "--pattern allreduce --workers 2 --batch 16"
 
 
 def test_a_pattern_without_clipping_rejects_it():
@@ -241,6 +248,13 @@ def test_other_data_does_not_get_the_trainers_sampler():
     assert Shorter("language", data_seed=None).train_sampler([]) is None
     with pytest.raises(Incompatible, match="override train_sampler too"):
         Shorter("language").train_sampler([])
+
+
+def test_the_model_can_be_built_before_the_data():
+    task = Script("language")
+    model = task.model()
+    task.data()
+    assert task.current_trainer.model is model
 
 
 def test_building_leaves_no_trace(tmp_path):

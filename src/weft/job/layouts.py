@@ -250,6 +250,8 @@ def layout_flags(config: Config) -> str:
     assert config.auto is not None
     options = {name: value for name, value in config.pattern_options.items() if name not in config.auto.options}
     workers = {"workers": config.workers} if config.idle_hosts else {}
+    if workers and config.task_settings:  # a trainer's batch grows with the workers
+        workers["batch"] = config.batch
     balance = {"balance": config.balance} if config.is_balanced_by_weft else {}
     return format_arguments({"pattern": config.pattern, **workers, **balance, "pattern_options": options})
 

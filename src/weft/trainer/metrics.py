@@ -26,7 +26,8 @@ def take_logged(trainer: Any, loss: Tensor, prefix: str = "") -> dict[str, float
         trainer.log({f"{prefix}loss": loss.item()})  # a subclass adds its averages, and clears its lists
     reset_token_count(trainer)
     history = trainer.state.log_history
-    values = {name.removeprefix(prefix): value for entry in history for name, value in entry.items()}
+    entries = (item for entry in history for item in entry.items())
+    values = {name.removeprefix(prefix): value for name, value in entries if name.startswith(prefix)}
     history.clear()
     return {name: value for name, value in numbers_in(values).items() if name not in NOT_REPORTED}
 

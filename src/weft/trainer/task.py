@@ -175,7 +175,7 @@ class TrainerTask(Task):
         seed = None if config is None or "seed" in config.unset else config.seed  # the trainer may still choose it
         if self._builder is None or not self._builder.has_seed(seed):
             self._builder = building.TrainerBuilder(seed)
-            self._inputs = None
+            self._inputs = self.current_trainer = None
         return self._builder
 
     def _adopt(self, trainer: Any) -> Any:
@@ -232,7 +232,11 @@ def inputs_of(task: TrainerTask) -> Inputs:
     """Return the trainer's data and arguments. They are built again only if the run has another seed."""
     builder = task._builder_for_run()
     if task._inputs is None:
+        with_weights = task.current_trainer  # a server may build its model first
         task._inputs = Inputs.of(task._adopt(builder.build_without_weights(task.trainer)))
+        if with_weights is not None:
+            task.current_trainer = with_weights
+            set_device(with_weights.args, task.device)
         task._collator = task._inputs.collator  # where checkpoints find its random generators
     return task._inputs
 

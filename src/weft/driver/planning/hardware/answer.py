@@ -128,6 +128,8 @@ def arguments_of(attempt: Attempt, asked: Config, hardware: Hardware) -> dict[st
     """Return the arguments of ``weft.run`` for ``attempt``, besides the task, its options and the hosts."""
     is_task_own = attempt.config.is_from_task("eval_batch") and "eval_batch" not in attempt.config.fitted
     config = replace(asked, workers=attempt.config.workers, eval_batch=0 if is_task_own else attempt.config.eval_batch)
+    if attempt.config.task_settings and config.workers != hardware.gpus:  # a trainer's batch grows with the workers
+        config = replace(config, batch=attempt.config.batch)
     changed = {name: getattr(config, name) for name in SETTINGS if getattr(config, name) != DEFAULTS[name]}
     arguments = {"pattern": attempt.config.pattern, "workers": config.workers, **changed}
     if config.workers > hardware.per_host:
