@@ -33,6 +33,8 @@ TRAINING = (
 LOADING = ("__getitem__", "__getitems__", "__call__", "forward")
 #: The task's methods that do not run during training, although its code may use the same names.
 SETUP = ("data", "model", "collate")
+#: The same for the subclasses of these classes. The loop of a ``Trainer`` names ``set_epoch``, but Weft never runs it.
+NOT_RUN = {"weft.trainer.task.TrainerTask": "trainer", "transformers.trainer.Trainer": "train"}
 
 
 class Reach:
@@ -77,7 +79,7 @@ class Reach:
         elif isinstance(value, (*COLLECTIONS, partial)):
             yield from children(value)
         elif isinstance(value, type):
-            skipped = SETUP if issubclass(value, Task) else ()
+            skipped = _methods_not_run(value)
             for base in value.__mro__[:-1]:
                 for name, member in vars(base).items():
                     if name in self.names and name not in skipped:
@@ -85,6 +87,11 @@ class Reach:
         elif not isinstance(value, ModuleType):
             yield from (child for child in children(value) if child[1] in self.names)
             yield None, "class", type(value)
+
+
+def _methods_not_run(cls: type) -> set[str]:
+    bases = (f"{base.__module__}.{base.__qualname__}" for base in cls.__mro__)
+    return {NOT_RUN[base] for base in bases if base in NOT_RUN}.union(SETUP if issubclass(cls, Task) else ())
 
 
 def named_globals(function: FunctionType) -> Iterator[Child]:
