@@ -115,12 +115,11 @@ def joined(run: Run, step: int) -> None:
 def planned(run: Run, step: int) -> None:
     """Plan the run from its shapes, and compare that with what its preflight finds."""
     setup = run.setup
-    task = type(setup.task())
     layout = setup.layout()
     plan = weft.explain(
-        f"{task.__module__}:{task.__name__}",
+        setup.task_name,
         hardware=f"{layout.pop('workers')}xH100",
-        task_options=setup.options,
+        task_options=setup.task_options,
         batch=setup.batch,
         quiet=True,
         **layout,

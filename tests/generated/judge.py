@@ -149,6 +149,7 @@ class Judge:
             metrics=case["metrics"],
             step_options=case["clipping"].value | case["precision"].value | case["recomputation"].value,
             needs_gpus=case.gpus > 0,
+            seed=case["model"].seed,
         )
 
     def _parent(self, setup: Setup) -> weft.RunResult | None:

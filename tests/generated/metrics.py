@@ -57,6 +57,10 @@ class WithPerExample(WithNamedSets):
         rows = totals["rows"]
         return {"names": ordered_sum(map(int, rows["name"])), "ids": ordered_sum(rows["id"].tolist())}
 
+    def compute_metrics(self, prediction):
+        """Replace both methods above in a Hugging Face trainer."""
+        return {"names": ordered_sum(prediction.predictions), "ids": ordered_sum(prediction.label_ids)}
+
 
 class WithTokens(WithNamedSets):
     """Has batches with padded ``input_ids``, which no model reads."""

@@ -12,6 +12,7 @@ import torch.nn.functional as F
 from tests.generated.entries import Entry
 from tests.support.models.awkward_objects import awkward_attributes
 from torch import Tensor, nn
+from torch.utils.data import DataLoader, Sampler, default_collate
 
 import weft
 
@@ -629,27 +630,32 @@ class Classifier(Plain):
         return model
 
 
+def make_gpt2() -> nn.Module:
+    import transformers
+
+    config = transformers.GPT2Config(
+        vocab_size=VOCABULARY,
+        n_embd=WIDTH,
+        n_layer=DEPTH,
+        n_head=6,
+        n_inner=WIDTH,
+        n_positions=LENGTH,
+        resid_pdrop=0.0,
+        embd_pdrop=0.0,
+        attn_pdrop=0.0,
+        bos_token_id=0,
+        eos_token_id=0,
+        use_cache=False,
+    )
+    return transformers.GPT2LMHeadModel(config)
+
+
 class WithAdapter(Plain):
     def build(self):
         import peft
-        import transformers
 
-        config = transformers.GPT2Config(
-            vocab_size=VOCABULARY,
-            n_embd=WIDTH,
-            n_layer=DEPTH,
-            n_head=6,
-            n_inner=WIDTH,
-            n_positions=LENGTH,
-            resid_pdrop=0.0,
-            embd_pdrop=0.0,
-            attn_pdrop=0.0,
-            bos_token_id=0,
-            eos_token_id=0,
-            use_cache=False,
-        )
         adapter = peft.LoraConfig(r=2, target_modules=["c_attn", "c_fc"], fan_in_fan_out=True, task_type="CAUSAL_LM")
-        return peft.get_peft_model(transformers.GPT2LMHeadModel(config), adapter)
+        return peft.get_peft_model(make_gpt2(), adapter)
 
     def logits(self, model, tokens):
         return model(input_ids=tokens).logits
@@ -994,6 +1000,118 @@ class UndeclaredState(WithAverage):
         self._late_steps = list(range(3, self.progress.step + 1))
 
 
+class TrainerScript(Plain):
+    """A script that creates a Hugging Face trainer, and the same training in plain PyTorch.
+
+    Runs get only ``trainer``, through a ``weft.TrainerTask`` (see task.py). The oracles get only the other methods.
+    """
+
+    def trainer(self, **arguments):
+        """Create the trainer. ``arguments`` are further fields of its ``TrainingArguments``."""
+        raise NotImplementedError
+
+    def trainer_keywords(self, **arguments):
+        import transformers
+
+        if self.adam:
+            arguments |= {"learning_rate": self.lr / 5, "adam_epsilon": 0.01, "weight_decay": 0.1}
+        args = transformers.TrainingArguments(
+            max_steps=STEPS,
+            lr_scheduler_type="inverse_sqrt",  # which does not depend on the length
+            warmup_steps=2,
+            remove_unused_columns=False,
+            **{"max_grad_norm": 0.0} | arguments,
+        )
+        sgd = None if self.adam else (torch.optim.SGD, {"lr": self.lr, "momentum": self.momentum})
+        train, validation = self.data()
+        return {"args": args, "train_dataset": train, "eval_dataset": validation, "optimizer_cls_and_kwargs": sgd}
+
+    def optimizer(self, params):
+        matrices = [p for p in params if p.ndim > 1]
+        vectors = [p for p in params if p.ndim == 1]
+        return super().optimizer([{"params": matrices}, {"params": vectors, "weight_decay": 0.0}])
+
+    def schedule(self, optimizer, total_steps):
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: step / 2 if step < 2 else (2 / step) ** 0.5)
+
+
+class LanguageScript(TrainerScript):
+    """Gives the unchanged ``Trainer`` a GPT-2, examples with unequal numbers of labels, and small micro-batches."""
+
+    def build(self):
+        return make_gpt2()
+
+    def inputs(self, ids: Tensor) -> dict[str, Tensor]:
+        tokens = tokens_of(ids)
+        positions = torch.arange(LENGTH)
+        has_label = (positions > 0) & (positions <= ids[:, None] % LENGTH)  # every third example has none
+        return {"input_ids": tokens, "labels": tokens.where(has_label, -100)}
+
+    def loss(self, model, batch):
+        inputs = self.inputs(batch["id"])
+        return F.cross_entropy(model(inputs["input_ids"]).logits[:, :-1].mT, inputs["labels"][:, 1:])
+
+    def trainer(self, **arguments):
+        import transformers
+
+        def collate(examples):
+            return self.inputs(torch.tensor([example["id"] for example in examples]))
+
+        def token_loss(outputs, labels, num_items_in_batch):  # the model's own would round the logits to float32
+            return F.cross_entropy(outputs.logits[:, :-1].mT, labels[:, 1:], reduction="sum") / num_items_in_batch
+
+        keywords = self.trainer_keywords(per_device_train_batch_size=4, **arguments)
+        return transformers.Trainer(self.model(), data_collator=collate, compute_loss_func=token_loss, **keywords)
+
+    def reload(self, run_dir):
+        import transformers
+
+        return transformers.AutoModelForCausalLM.from_pretrained(weft.export(run_dir, "huggingface").path)
+
+
+class ReferenceScript(TrainerScript):
+    """Has a subclass of ``Trainer`` with its own loss, logged values and sampler, and a second model as in DPO."""
+
+    def model(self):
+        reference = initialized(Net(DropPathBlock), seed=1).eval()  # it would be random in training mode
+        return nn.ModuleDict({"model": super().model(), "ref_model": reference})
+
+    def loss(self, model, batch):
+        tokens = tokens_of(batch["id"])
+        with torch.no_grad():
+            targets = model["ref_model"](tokens).softmax(-1)
+        return F.cross_entropy(model["model"](tokens).mT, targets.mT)
+
+    def trainer(self, **arguments):
+        import transformers
+
+        script = self
+
+        class ReferenceTrainer(transformers.Trainer):
+            def compute_loss(self, model, inputs, return_outputs=False, num_items_in_batch=None):
+                script.log = lambda name, value: self.log({name: torch.as_tensor(value).item()})
+                loss = script.loss({"model": model, "ref_model": self.ref_model}, inputs)
+                return (loss, {"names": inputs["id"]}) if return_outputs else loss
+
+            def get_train_dataloader(self):
+                sampler = script.train_sampler(self.train_dataset)
+                if sampler is None:
+                    return super().get_train_dataloader()
+                keyword = "sampler" if isinstance(sampler, Sampler) else "batch_sampler"
+                size = self.args.train_batch_size if keyword == "sampler" else 1
+                return DataLoader(self.train_dataset, size, collate_fn=self.data_collator, **{keyword: sampler})
+
+        models = self.model()
+        trainer = ReferenceTrainer(
+            models["model"],
+            data_collator=self.collate or default_collate,
+            compute_metrics=getattr(self, "compute_metrics", None),
+            **self.trainer_keywords(per_device_train_batch_size=IDS, label_names=["id"], **arguments),
+        )
+        trainer.ref_model = models["ref_model"]
+        return trainer
+
+
 class TallyBlock(nn.Module):
     def __init__(self) -> None:
         super().__init__()
@@ -1063,10 +1181,21 @@ class Model(Entry):
     imports: tuple[str, ...] = ()
     reduction: str = "auto"
 
+    @property
+    def has_trainer(self) -> bool:
+        return issubclass(self.task, TrainerScript)
+
+    @property
+    def seed(self) -> int:
+        """The seed of its runs, which is the default of ``TrainingArguments`` or that of Weft."""
+        return 42 if self.has_trainer else 0
+
 
 PIPELINES = ("pipeline", "mesh_pipeline")
 BERT = ("transformers.models.bert.modeling_bert",)
-PEFT = ("transformers.models.gpt2.modeling_gpt2", "peft", "bitsandbytes")  # peft imports it late
+GPT2 = ("transformers.models.gpt2.modeling_gpt2",)
+PEFT = (*GPT2, "peft", "bitsandbytes")  # peft imports it late
+TRAINER = ("transformers.trainer",)
 #: Where no call of the loss can see the global batch (docs/recipes.md).
 NO_GLOBAL_BATCH = ("accumulate3", "mesh_pipeline", "ps", "localsgd", "gossip", "federated", "custom")
 NO_GATHER = dict.fromkeys(NO_GLOBAL_BATCH, "calls weft.gather") | {"overlap": "overlap=on is not supported"}
@@ -1217,4 +1346,13 @@ MODELS = [
     Model("attributes", WithAttributes, only=ONLY_LOSS, flagged={"attributes": r"changes self\.losses"}),
     Model("late_hook", LateHook, fault="hook halve_input|loss of a fixed batch", rejected={"late_hook": HOOK_LIMIT}),
     Model("renewed_hook", RenewedHook, only=ONLY_LOSS),
+    Model(
+        "trainer",
+        LanguageScript,
+        imports=(*TRAINER, *GPT2),
+        only=ONLY_LOSS,
+        # The tally model, which records the batches of own_generator, would have other micro-batches.
+        never=("float32_momentum", "sampler", "own_generator", "gossip"),
+    ),
+    Model("trainer_with_reference", ReferenceScript, imports=TRAINER, never=("float32_momentum",)),
 ]

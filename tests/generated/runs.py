@@ -16,7 +16,7 @@ from tests.generated.data import Source
 from tests.generated.entries import Setting
 from tests.generated.layouts import Pattern
 from tests.generated.models import IDS, STEPS, Model, Plain
-from tests.generated.task import task_class
+from tests.generated.task import name_of, plain_class
 from tests.support.reference import max_abs_difference
 from torch import Tensor
 
@@ -27,6 +27,13 @@ from weft.errors import Paused
 from weft.storage.run_folder import RunFolder
 
 Weights = dict[str, Tensor]
+#: The step options that a trainer's arguments set, in place of the pattern's options.
+TRAINER_ARGUMENTS = {
+    ("clip_norm", 0.5): {"max_grad_norm": 0.5},
+    ("autocast", "bf16"): {"bf16": True},
+    ("autocast", "fp16"): {"fp16": True},
+    ("recompute", True): {"gradient_checkpointing": True},
+}
 
 
 @dataclass(frozen=True)
@@ -45,6 +52,7 @@ class Setup:
     metrics: Setting
     step_options: Mapping[str, Any]
     needs_gpus: bool = False
+    seed: int = 0
 
     @property
     def batch(self) -> int:
@@ -67,7 +75,21 @@ class Setup:
         return self.model.error + max(self.pattern.error, self.pattern.adam_error if is_rescaled else 0.0)
 
     def task(self) -> Plain:
-        return task_class(self.model, self.source, self.metrics, self.grouping is not None)(**self.options)
+        """Return the task for the oracles."""
+        return plain_class(self.model, self.source, self.metrics)(**self.options)
+
+    @property
+    def task_name(self) -> str:
+        return f"tests.generated.task:{name_of(self.model, self.source, self.metrics, self.grouping is not None)}"
+
+    @property
+    def task_options(self) -> Mapping[str, Any]:
+        if not self.model.has_trainer:
+            return self.options
+        arguments = {}
+        for option in self.step_options.items():
+            arguments |= TRAINER_ARGUMENTS.get(option, {})
+        return {"options": self.options, "arguments": arguments}
 
     def length(self, steps: int) -> dict[str, Any]:
         if self.pattern.has_rounds:
@@ -76,7 +98,8 @@ class Setup:
 
     def layout(self, steps: int = STEPS) -> dict[str, Any]:
         length = self.length(steps)
-        step_options = dict(self.step_options)
+        from_trainer = TRAINER_ARGUMENTS if self.model.has_trainer else {}
+        step_options = dict(option for option in self.step_options.items() if option not in from_trainer)
         if self.grouping:
             step_options["micro_tokens"] = self.batch * self.grouping
         options = self.pattern.options_for(self.workers, self.microbatches, step_options)
@@ -119,7 +142,6 @@ class Run(weft.Observer):
 
     def start(self, steps: int = STEPS, stop_at: int = 0, **settings: Any) -> weft.RunResult | None:
         setup = self.setup
-        task = task_class(setup.model, setup.source, setup.metrics, setup.grouping is not None)
         settings = setup.layout(steps) | setup.pattern.settings | settings
         if self.parent:
             settings["init_from"] = self.parent.run_dir
@@ -132,8 +154,9 @@ class Run(weft.Observer):
             mock.patch("weft.driver.api.start", partial(launch.start, interrupts=interrupts)),
         ):
             self.result = weft.run(
-                f"{task.__module__}:{task.__name__}",
-                task_options=setup.options,
+                setup.task_name,
+                task_options=setup.task_options,
+                seed=None if setup.model.has_trainer else setup.seed,
                 batch=min(setup.batch, 4 * setup.source.batch),  # enough for all examples of a client
                 partition=setup.partition,
                 loaders=setup.loaders,
@@ -165,7 +188,7 @@ class Run(weft.Observer):
         elif self.later.workers != self.setup.workers:
             changes["workers"] = self.later.workers
         if self.later.options != self.setup.options:
-            changes["task_options"] = self.later.options
+            changes["task_options"] = self.later.task_options
         if self.result:
             changes |= self.later.length(STEPS)
         if stop_at:

@@ -112,4 +112,6 @@ FULL = [
     "plain,reseeded,sharded,loaders2,kill",
     "vocabulary,gossip_complete,export",
     "stochastic_depth,augmented,sharded,adam,requeue",
+    "trainer,set_epoch,sharded,adam,clip,recompute,kill",
+    "trainer_with_reference,weighted_sampler,mesh_pipeline,workers4,clip,resize,per_example",
 ]

@@ -22,7 +22,7 @@ from tests.generated.cases import (
 from tests.generated.judge import judging
 
 SAMPLE = [Case.parse(name) for name in samples.CI + samples.FULL]
-ROUND = 1550  # CONTRIBUTING.md says that this many cases cover all pairs
+ROUND = 1600  # CONTRIBUTING.md says that this many cases cover all pairs
 
 
 @pytest.fixture(scope="module")
