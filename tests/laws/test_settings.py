@@ -53,6 +53,8 @@ PROCESSES: dict[str, Any] = {"cluster": "local"}
 NOT_SETTINGS = {
     "defaulted",
     "fitted",
+    "unset",
+    "task_settings",
     "task",
     "pattern",
     "pattern_options",

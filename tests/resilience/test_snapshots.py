@@ -183,7 +183,7 @@ def test_a_final_snapshot_is_written_without_a_lost_host_or_reported_as_lost(sna
     monkeypatch.setattr(snapshots.session, "call_keeper", call_keeper)
     log = Mock()
     config = Config(task=TaskRef(name="task"), pattern="allreduce")
-    prepared = SimpleNamespace(config=config, saving=SimpleNamespace(worker_bytes=1))
+    prepared = SimpleNamespace(config=config, saving=Saving(worker_bytes=1))
     with BackgroundSaver(prepared, snapshots.folder, snapshots.session, log, ExitStack()) as saver:
         saver.snapshots = snapshots
         if is_mirrored:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
+import time
 from pathlib import Path
 
 import pytest
@@ -18,6 +20,7 @@ from tests.support.trainers import Script, train_alone, trainer_libraries, updat
 import weft
 from weft.errors import CheckpointError
 from weft.finished_run.difference import final_parameters
+from weft.resilience.intervals import MIN_SNAPSHOT_S
 
 pytestmark = [pytest.mark.multiprocess, pytest.mark.usefixtures("strict_warnings")]
 
@@ -60,6 +63,27 @@ def test_the_arguments_choose_the_folder_the_checkpoints_and_the_tracker(tmp_pat
     assert "in case a worker fails" in json.loads((run_dir / "plan.json").read_text())["checkpoints"]
 
 
+class KilledOnce(Script):
+    """Trains slowly enough for a snapshot, and is then killed at its fifth step."""
+
+    def after_update(self, model):
+        marker = Path(self.arguments["output_dir"], "killed")
+        if self.progress.step == 2:
+            time.sleep(3 * MIN_SNAPSHOT_S)
+        if self.progress.step == 5 and not marker.exists():
+            marker.touch()
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def test_a_worker_restarts_from_a_snapshot_between_the_trainers_checkpoints(tmp_path):
+    task = KilledOnce("language", output_dir=str(tmp_path))
+    result = weft.run(task, run_dir=tmp_path / "run")
+    (restart,) = events_of(tmp_path / "run", "restarted")
+    assert restart.values["from_step"] > 0
+    assert saved_steps(result.run_dir) == [6]
+    assert update_error(final_parameters(result.run_dir), train_alone(task, batch=4)) < 1e-4
+
+
 @pytest.mark.warns("had already finished when its job was restarted")
 def test_a_restarted_job_finds_its_run_in_the_output_folder(tmp_path, monkeypatch):
     monkeypatch.setenv("SLURM_JOB_ID", "7")
@@ -95,7 +119,6 @@ def test_early_stopping_and_the_best_model_agree_with_the_trainer(tmp_path):
         weft.export(tmp_path, "huggingface", force=True)
 
 
-@pytest.mark.ci
 def test_a_split_dpo_run_resumes_on_one_worker_and_exports_only_its_policy(tmp_path):
     import transformers
 

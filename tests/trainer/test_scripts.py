@@ -149,6 +149,19 @@ def test_an_overridden_loss_is_trained_and_validated(tmp_path):
     assert doubled.metrics == plain.metrics
 
 
+def test_a_mixture_of_experts_trains_without_a_warning(tmp_path):
+    def with_experts(model, *args, **parts):
+        import transformers
+        import trl
+
+        sizes = {name: getattr(model.config, name) for name in ("vocab_size", "hidden_size", "num_attention_heads")}
+        config = transformers.MixtralConfig(intermediate_size=16, num_hidden_layers=1, num_key_value_heads=4, **sizes)
+        return trl.SFTTrainer(transformers.MixtralForCausalLM(config), *args, **parts)
+
+    result = weft.run(Script("sft", with_experts), workers=2, cluster="inprocess", steps=1, run_dir=tmp_path)
+    assert result.history()[0]["train_aux_loss"] > 0
+
+
 def test_neftune_adds_noise_only_in_training():
     task = Script("language", neftune_noise_alpha=5.0)
     batch = [task.data()[0][0]]

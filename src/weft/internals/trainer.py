@@ -34,6 +34,8 @@ ACCELERATOR_DEVICE = Feature(
     alternative="run the script with `weft launch`",
 )
 
+#: The libraries' subclasses whose other overrides do not change training. Tests compare them with their own ``train``.
+KNOWN_TRAINERS = ("Seq2SeqTrainer", "_BaseTrainer", "SFTTrainer", "DPOTrainer", "RewardTrainer")
 #: The methods of ``Trainer`` that the task calls, directly or through one another.
 CALLED_METHODS = """
     get_train_dataloader get_eval_dataloader _get_dataloader _get_train_sampler _get_eval_sampler

@@ -29,6 +29,8 @@ def take_logged(trainer: Any, loss: Tensor, prefix: str = "") -> dict[str, float
     entries = (item for entry in history for item in entry.items())
     values = {name.removeprefix(prefix): value for name, value in entries if name.startswith(prefix)}
     history.clear()
+    if prefix:  # the routers' loss belongs to one batch, so a validation set has none
+        values.pop("aux_loss", None)
     return {name: value for name, value in numbers_in(values).items() if name not in NOT_REPORTED}
 
 

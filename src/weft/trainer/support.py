@@ -8,7 +8,7 @@ import inspect
 from typing import Any
 
 from weft.errors import Incompatible
-from weft.internals.trainer import CALLED_METHODS, SAVING_METHODS
+from weft.internals.trainer import CALLED_METHODS, KNOWN_TRAINERS, SAVING_METHODS
 from weft.report.trackers import NAMES as TRACKERS
 
 #: The fields of ``TrainingArguments`` that ``settings.py`` turns into Weft's settings.
@@ -62,8 +62,6 @@ REJECTED = {
 RECOMPUTE_OPTIONS = ("activation_checkpointing_kwargs", "gradient_checkpointing_kwargs")
 COMPILE_OPTIONS = {"torch_compile_backend": "inductor", "torch_compile_mode": "default"}
 
-#: The library's subclasses whose other overrides have been reviewed. Their tests compare them with ``train``.
-KNOWN_TRAINERS = ("Seq2SeqTrainer", "_BaseTrainer", "SFTTrainer", "DPOTrainer", "RewardTrainer")
 #: The callbacks whose work Weft does itself, besides those of trackers.
 KNOWN_CALLBACKS = """
     DefaultFlowCallback EarlyStoppingCallback JITCheckpointCallback NotebookProgressCallback PrinterCallback
@@ -89,7 +87,7 @@ def check_arguments(args: Any, defaults: Any) -> None:
     for name, default in COMPILE_OPTIONS.items():
         if getattr(args, name) not in (None, default):
             raise rejected(name, OWN_COMPILE)
-    if args.optim.endswith(("_layerwise", "lomo")):
+    if args.optim.endswith(("layerwise", "lomo")):
         raise rejected("optim", "that optimizer updates the weights during the backward pass. Choose another one")
     if args.lr_scheduler_type == "greedy":
         raise rejected("lr_scheduler_type", "GreedyLR is not a torch scheduler. Use reduce_lr_on_plateau")
