@@ -69,7 +69,7 @@ class KilledOnce(Script):
     def after_update(self, model):
         marker = Path(self.arguments["output_dir"], "killed")
         if self.progress.step == 2:
-            time.sleep(3 * MIN_SNAPSHOT_S)
+            time.sleep(10 * MIN_SNAPSHOT_S)
         if self.progress.step == 5 and not marker.exists():
             marker.touch()
             os.kill(os.getpid(), signal.SIGKILL)

@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 import torch
 import torch.nn.functional as F
+from tests.support.tiers import rest_soak
 from tests.support.trainers import (  # noqa: F401
     Script,
     make_llama,
+    make_tokenizer,
     make_trainer,
     train_alone,
     trainer_libraries,
@@ -16,6 +18,7 @@ from tests.support.trainers import (  # noqa: F401
 
 import weft
 from weft.finished_run.difference import final_parameters
+from weft.testing import kill
 
 pytestmark = [pytest.mark.full, pytest.mark.usefixtures("strict_warnings")]
 
@@ -160,6 +163,26 @@ def test_a_mixture_of_experts_trains_without_a_warning(tmp_path):
 
     result = weft.run(Script("sft", with_experts), workers=2, cluster="inprocess", steps=1, run_dir=tmp_path)
     assert result.history()[0]["train_aux_loss"] > 0
+
+
+@pytest.mark.multiprocess
+@pytest.mark.parametrize("seed", rest_soak([7, None]))
+def test_random_masks_survive_a_restart(seed, tmp_path):
+    def masking():
+        import transformers
+
+        tokenizer = make_tokenizer()
+        tokenizer.mask_token = "w2"
+        return {
+            "data_collator": transformers.DataCollatorForLanguageModeling(tokenizer, mlm_probability=0.5, seed=seed)
+        }
+
+    task = Script("language", extra=masking, save_steps=2)
+    weft.run(task, run_dir=tmp_path / "twin")
+    weft.run(task, run_dir=tmp_path / "killed", faults=[kill(rank=0, step=4)], restarts=1)
+    torch.testing.assert_close(
+        final_parameters(tmp_path / "killed"), final_parameters(tmp_path / "twin"), atol=0, rtol=0
+    )
 
 
 def test_neftune_adds_noise_only_in_training():

@@ -169,6 +169,11 @@ def test_unsupported_arguments_are_rejected_by_name(kind, arguments):
         Script(kind, **arguments).data()
 
 
+def test_all_unsupported_arguments_are_named_at_once():
+    with pytest.raises(Incompatible, match=r"(?s)eval_on_start.*push_to_hub"):
+        Script("language", push_to_hub=True, eval_on_start=True).data()
+
+
 def test_code_that_weft_would_not_run_is_rejected_by_name():
     import transformers
 

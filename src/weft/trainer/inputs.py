@@ -44,6 +44,8 @@ class Inputs:
             else:
                 others = [] if sets is None else [trainer.get_eval_dataloader()]
         collator = common_collator([loader, *others])
+        if getattr(trainer.data_collator, "seed", None) and hasattr(trainer.data_collator, "create_rng"):
+            trainer.data_collator.create_rng()  # a checkpoint cannot restore a generator that the first batch creates
         datasets = [each.dataset for each in others]
         validation = dict(zip(sets, datasets, strict=True)) if isinstance(sets, dict) else next(iter(datasets), None)
         processor = trainer.processing_class or getattr(trainer.data_collator, "tokenizer", None)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import dataclasses
 import inspect
+from collections.abc import Iterator
 from typing import Any
 
 from weft.errors import Incompatible
@@ -71,30 +72,33 @@ LAUNCH = "run the script unchanged with `weft launch` (see docs/scripts.md)"
 
 
 def check_arguments(args: Any, defaults: Any) -> None:
-    """Raise Incompatible for an argument that Weft cannot apply. ``defaults`` is a plain ``TrainingArguments``."""
+    """Raise Incompatible for the arguments that Weft cannot apply. ``defaults`` is a plain ``TrainingArguments``."""
+    found = unsupported_arguments(args, defaults)
+    if lines := [f"The trainer's argument {name} is not supported, because {why}." for name, why in found]:
+        raise Incompatible("\n".join(lines))
+
+
+def unsupported_arguments(args: Any, defaults: Any) -> Iterator[tuple[str, str]]:
+    """Yield the name of each such argument, with the reason and the remedy."""
     known = {*MAPPED, *DELEGATED, *IRRELEVANT, *RECOMPUTE_OPTIONS, *COMPILE_OPTIONS}
     base_fields = {field.name for field in dataclasses.fields(defaults)}
     for field in dataclasses.fields(args):
         name = field.name
         is_checked = name in REJECTED or (name in base_fields and name not in known)
         if is_checked and getattr(args, name) not in (field.default, getattr(defaults, name, field.default)):
-            raise rejected(name, REJECTED.get(name, "this version of Weft does not know it. Remove it"))
+            yield name, REJECTED.get(name, "this version of Weft does not know it. Remove it")
 
     for name in RECOMPUTE_OPTIONS:
         options = getattr(args, name, None)
         if isinstance(options, dict) and options.keys() - {"use_reentrant"}:
-            raise rejected(name, OWN_RECOMPUTE)
+            yield name, OWN_RECOMPUTE
     for name, default in COMPILE_OPTIONS.items():
         if getattr(args, name) not in (None, default):
-            raise rejected(name, OWN_COMPILE)
+            yield name, OWN_COMPILE
     if args.optim.endswith(("layerwise", "lomo")):
-        raise rejected("optim", "that optimizer updates the weights during the backward pass. Choose another one")
+        yield "optim", "that optimizer updates the weights during the backward pass. Choose another one"
     if args.lr_scheduler_type == "greedy":
-        raise rejected("lr_scheduler_type", "GreedyLR is not a torch scheduler. Use reduce_lr_on_plateau")
-
-
-def rejected(name: str, why: str) -> Incompatible:
-    return Incompatible(f"The trainer's argument {name} is not supported, because {why}.")
+        yield "lr_scheduler_type", "GreedyLR is not a torch scheduler. Use reduce_lr_on_plateau"
 
 
 def check_trainer(trainer: Any) -> None:
