@@ -29,7 +29,7 @@ pytestmark = pytest.mark.full
 INSTRUCTIONS = "fine_tune.py:InstructionTune"
 SECOND_PATTERNS = {
     INSTRUCTIONS: "pipeline",
-    "chat.py": "pipeline",
+    "chat.py": "tensor",
     "recommender.py": "ps",
     "graphs.py": "localsgd",
 }

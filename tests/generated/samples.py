@@ -10,10 +10,10 @@ CI = [
     "float32,augmented,adam,clip,autocast_bf16,recompute",
     # Three workers reduce chunks.
     "wide,int8,workers3",
-    "hook_settings,sharded,upgrade",
 ]
 
 FULL = [
+    "hook_settings,sharded,upgrade",
     "hooks,wds_ordered,wds.select,wds.shuffle,wds.detshuffle,divided,mesh_pipeline,workers4,micro_tokens",
     "random_layerdrop,custom,workers1,to_sharded,no_validation",
     "plain,set_epoch,federated,workers3,accumulate3,recompute,kill,named_sets",

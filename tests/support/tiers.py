@@ -14,7 +14,7 @@ import pytest
 from tests.support.changes import changed_files, nearby_tests
 
 #: The number of slices of the full tier, of which CI runs one. The Makefile and .ci/run read this line.
-SLICES = 18
+SLICES = 19
 SLICE_S = 800
 #: The most that the recorded durations of each tier may add up to.
 BUDGETS_S = {"unit": 160, "smoke": 200, "ci": 1400, "full": SLICE_S * SLICES}

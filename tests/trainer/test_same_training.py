@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.patterns.joining import events_of
+from tests.support.tiers import allow_warnings
 from tests.support.trainers import KINDS, Script, train_alone, trainer_libraries, update_error  # noqa: F401
 
 import weft
@@ -25,6 +26,7 @@ def reported(values):
     return {name: value for name, value in values.items() if name not in omitted and "_per_" not in name}
 
 
+@allow_warnings("Splitting saves almost no memory")  # timings decide where the stages of so small a model end
 @pytest.mark.parametrize(("kind", "pattern"), CASES)
 def test_weights_and_metrics_equal_the_trainers_across_a_kill(kind, pattern, tmp_path, split_finely):
     task = Script(kind, save_steps=2)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import Any
 
 from msgspec.structs import replace
@@ -12,10 +11,9 @@ from weft.errors import Incompatible
 from weft.job.task_loading import load_task
 from weft.patterns.registry import pattern_of, unapplied_step_options
 from weft.task import Task
-from weft.trainer.building import hiding_launcher
+from weft.trainer.building import isolating_arguments
 from weft.trainer.settings import batch_and_length, recorded_arguments, with_settings
 from weft.trainer.task import NEEDS_ALL_DATA, TrainerTask, follow_run, inputs_of
-from weft.user_code.pinned_sources import PINNED
 from weft.utils.run_record import plain_value
 
 #: The step options that change the result, with the arguments that turn them off.
@@ -24,9 +22,7 @@ RESULT_OPTIONS = {"clip_norm": "max_grad_norm=0", "autocast": "bf16=False and fp
 
 def task_for(config: Config) -> Task:
     """Load the task of a run."""
-    # A file may create its ``TrainingArguments`` when it is imported, which would join the launcher's process group.
-    uses_trainer = any(b"TrainerTask" in source for source in PINNED.values())
-    with hiding_launcher() if uses_trainer else nullcontext():
+    with isolating_arguments():
         task = load_task(config.task, config.pinned_options)
     follow_run(task, config)
     return task

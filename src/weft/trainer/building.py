@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from types import ModuleType
 from typing import Any
 
 import torch
@@ -23,6 +24,7 @@ from weft.engine.model.helper_models import ModelWithHelpers
 from weft.errors import Incompatible, TaskError, WeftError
 from weft.internals.trainer import ACCELERATOR_DEVICE, REGROUPING, TRAINER_TASK, patch_trl, set_device
 from weft.trainer.support import check_arguments, check_trainer
+from weft.user_code.import_watch import when_imported
 from weft.user_code.patching import Patches, assigning
 
 CPU = torch.device("cpu")
@@ -137,6 +139,24 @@ def hiding_launcher() -> Iterator[None]:
         yield
     finally:
         os.environ.update(hidden)
+
+
+@contextmanager
+def isolating_arguments() -> Iterator[None]:
+    """Keep ``TrainingArguments`` that a file creates while it is imported from joining a launcher's process group."""
+
+    def complete(original: Callable[[Any], None], args: Any) -> None:
+        with hiding_launcher():
+            original(args)
+
+    def patch(library: ModuleType) -> None:
+        if patches.is_active:
+            patches.around(library, "TrainingArguments.__post_init__", complete)
+
+    with Patches() as patches:
+        if any(name.startswith(LAUNCHER_VARIABLES) for name in os.environ):
+            when_imported("transformers.training_args", patch)
+        yield
 
 
 def helper_models(trainer: Any) -> dict[str, nn.Module]:
