@@ -151,10 +151,10 @@ def test_the_trainer_uses_its_workers_gpu(pattern, tmp_path):
     assert update_error(final_parameters(tmp_path), train_alone(Script("dpo"))) < 1e-4
 
 
-def test_a_comparison_gives_its_single_process_the_same_batch(tmp_path):
-    weft.compare(Script("language"), ["allreduce"], workers=2, rounds=1, run_dir=tmp_path)
+def test_a_comparison_gives_its_single_process_the_same_batch_and_seed(tmp_path):
+    weft.compare(Script("language"), ["allreduce"], workers=2, seed=0, rounds=1, run_dir=tmp_path)
     runs = [path.parent for path in tmp_path.rglob("result.json") if (path.parent / "checkpoints").exists()]
-    assert len(runs) == 2
+    assert [json.loads((run / "config.json").read_text())["seed"] for run in runs] == [0, 0]
     torch.testing.assert_close(*map(final_parameters, runs), atol=1e-5, rtol=0)
 
 

@@ -24,7 +24,7 @@ from weft.scripts.launch.trials import is_script, reject_task_settings
 from weft.settings.run_settings import DEFAULTS
 from weft.tools.comparison.checks import MBIT, add_own_measurements, check_predictions
 from weft.tools.comparison.entries import ALL, BASELINE, Entry, parse_entries, protection_of
-from weft.tools.comparison.folder import make_folder, open_folder, save
+from weft.tools.comparison.folder import make_folder, open_folder, read, save
 from weft.tools.comparison.goal import parse_target
 from weft.tools.comparison.local import OnHosts
 from weft.tools.comparison.results import Comparison
@@ -139,6 +139,8 @@ def compare(
         task_options = {"args": list(map(str, args or ())), "metrics": metrics}
     elif metrics:
         raise Incompatible("--metric applies only to scripts. For a task, choose the metric with --target.")
+    elif seed is not None:
+        settings["seed"] = seed  # even 0, because a TrainerTask has another default
 
     # Choose what to compare, and where.
     entries = _choose_entries(patterns, workers, of_script, has_network=bool(network or hosts))
@@ -150,6 +152,8 @@ def compare(
     )
     code = code_of(task, of_script)
     folder = open_folder(run_dir, name, options, workers, settings, place.network, code)
+    if begun := read(folder):
+        settings = begun.settings  # so that all runs have one seed
     interrupts = interrupts or Interrupts()
     if baseline and workers > 1 and not protection_of(*entries):
         entries.append(Entry(BASELINE, "allreduce", {}))

@@ -61,8 +61,8 @@ def open_folder(
     }
     options = without_secrets(dict(options))
     now = {"task": task, "task options": options, "workers": workers, "network": network.partition(" (")[0]}
-    was = was | before.settings
-    now = now | dict(settings)
+    was = was | {"seed": 0} | before.settings
+    now = now | {"seed": 0} | dict(settings)
     if before.task == task and before.code not in equivalent_digests(code):
         raise RunFolderError(
             f"{str(folder)!r} holds a comparison of {task}, whose code has changed. New results would not be "
