@@ -127,7 +127,7 @@ class Sampling(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
 
 class TaskSettings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What the arguments of a ``TrainerTask`` asked for when the run started."""
+    """The settings that a ``TrainerTask`` took from its trainer's arguments when the run started."""
 
     chosen: list[str] = []  # the settings whose values come from them
     step_options: dict[str, Any] = {}  # for any pattern that has these options, unless the user sets them

@@ -80,7 +80,8 @@ def options_with_defaults(config: Config) -> Mapping[str, Any]:
 
     cls = type(pattern)
     options = dict(own)
-    applied = {name: value for name, value in defaults.items() if name in _option_names(cls) - given}
+    unset = _option_names(cls) - given
+    applied = {name: value for name, value in defaults.items() if name in unset}
     for name, value in stored_options(cls, applied).items():
         options[name] = _given_options(own.get(name, {})) | value if name in cls.nests else value
     return options

@@ -29,7 +29,7 @@ from weft.user_code.patching import Patches, assigning
 
 CPU = torch.device("cpu")
 DEFAULT_SEED = 42  # that of ``TrainingArguments``
-#: The beginnings of the environment variables from which accelerate would set up distributed training.
+#: The prefixes of the environment variables from which accelerate would set up distributed training.
 LAUNCHER_VARIABLES = (
     "LOCAL_RANK",
     "WORLD_SIZE",
@@ -56,7 +56,7 @@ class TrainerBuilder:
         self._prepared: list[Any] = []  # the datasets that TRL has tokenized, in the order of its calls
 
     def has_seed(self, seed: int | None) -> bool:
-        """Return True if the trainers so far are those that ``seed`` would give."""
+        """Return True if the trainers were built with ``seed``. None matches any seed."""
         return seed is None or seed % 2**32 == self.seed
 
     def build(self, create: Callable[[], Any], context: Callable[..., Any] = build_model) -> Any:

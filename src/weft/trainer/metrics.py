@@ -10,18 +10,18 @@ from typing import Any
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
 
+from weft.engine.model.label_means import IGNORE_INDEX
 from weft.internals.trainer import reset_token_count
 from weft.task import PerExample
 from weft.task_support.logged_values import RESERVED
 
 COLLECTED = "predictions"
-PADDING = -100  # as in ``Trainer.evaluation_loop``
-#: Weft reports the position and the tokens itself. The extremes of a batch are no mean of those of its parts.
+#: Weft reports the position and the tokens itself. Minima and maxima cannot be averaged over micro-batches.
 NOT_REPORTED = {*RESERVED, "step", "epoch", "num_tokens", "num_input_tokens_seen", "min_reward", "max_reward"}
 
 
 def take_logged(trainer: Any, loss: Tensor, prefix: str = "") -> dict[str, float]:
-    """Return what the trainer has logged or accumulated for the batch with this ``loss``, and make it forget that."""
+    """Return the metrics that the trainer has logged for the current batch, and clear its log."""
     if type(trainer).log is not importlib.import_module("transformers").Trainer.log:
         trainer.log({f"{prefix}loss": loss.item()})  # a subclass adds its averages, and clears its lists
     reset_token_count(trainer)
@@ -82,7 +82,9 @@ def as_arrays(value: Any) -> Any:
     if isinstance(value, dict):
         arrays = {key: as_arrays(column) for key, column in value.items()}
         return tuple(arrays.values()) if 0 in arrays else arrays
-    return (pad_sequence(value, batch_first=True, padding_value=PADDING) if isinstance(value, list) else value).numpy()
+    if isinstance(value, list):
+        value = pad_sequence(value, batch_first=True, padding_value=IGNORE_INDEX)  # as ``Trainer.evaluation_loop`` does
+    return value.numpy()
 
 
 def compute_metrics(trainer: Any, collected: Any) -> dict[str, float]:

@@ -15,7 +15,7 @@ from weft.trainer.support import MAPPED, tracker_of
 from weft.utils.run_record import plain_value
 
 DEFAULT_OUTPUT_DIR = "trainer_output"
-#: These often contain a time or a machine's path, so another value does not make another run.
+#: A resume does not compare these arguments, because they often contain a timestamp or a local path.
 LABELS = ("output_dir", "run_name", "accelerator_config")
 
 

@@ -1,4 +1,4 @@
-"""What a trainer may ask for: Weft applies each of its arguments, callbacks and overrides, or rejects it by name."""
+"""Checks a trainer's arguments, callbacks and overridden methods, and rejects those that Weft does not support."""
 # ruff: noqa: SIM905  (the lists of names would take a line each)
 
 from __future__ import annotations
@@ -19,14 +19,14 @@ MAPPED = """
     eval_strategy eval_steps per_device_eval_batch_size save_strategy save_steps save_total_limit load_best_model_at_end
     metric_for_best_model greater_is_better report_to
 """.split()
-#: Those that the trainer's own code applies, or the task that calls it.
+#: The fields that the trainer's own methods or ``TrainerTask`` apply.
 DELEGATED = """
     learning_rate lr_scheduler_type lr_scheduler_kwargs warmup_steps optim optim_args weight_decay adam_beta1 adam_beta2
     adam_epsilon optim_target_modules label_smoothing_factor neftune_noise_alpha tf32 full_determinism use_cache
     data_seed dataloader_drop_last remove_unused_columns label_names train_sampling_strategy length_column_name
     prediction_loss_only include_for_metrics log_level warmup_ratio
 """.split()
-#: Those that steer only work which Weft does in its own way, or that ``Trainer.train`` ignores too.
+#: The fields that have no effect under Weft, such as those for logging, data loader processes and DDP.
 IRRELEVANT = """
     logging_strategy logging_steps logging_first_step log_on_each_node logging_nan_inf_filter log_level_replica
     include_num_input_tokens_seen disable_tqdm skip_memory_metrics average_tokens_across_devices auto_find_batch_size

@@ -1,4 +1,4 @@
-"""The ``TrainerTask`` class, and what a run asks of it besides the methods of a task."""
+"""The ``TrainerTask`` class, and the functions through which a run configures it and reads its inputs."""
 
 from __future__ import annotations
 
